@@ -1,8 +1,8 @@
-//! Tells programs with libtorch where it lies. Beside an installed program it is looked for in `../lib/berth`.
+//! Sets the run-time search path for libtorch. An installed binary looks for it in `../lib/berth`.
 
 fn main() {
     // Set by torch-sys, if the feature `torch` is on.
-    if let Ok(folder) = std::env::var("DEP_TCH_LIBTORCH_LIB") {
-        println!("cargo:rustc-link-arg=-Wl,-rpath,{folder}:$ORIGIN/../lib/berth");
+    if let Ok(dir) = std::env::var("DEP_TCH_LIBTORCH_LIB") {
+        println!("cargo:rustc-link-arg=-Wl,-rpath,{dir}:$ORIGIN/../lib/berth");
     }
 }

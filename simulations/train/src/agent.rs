@@ -92,7 +92,7 @@ impl TrainingRun<'_> {
             let logs = costs
                 .iter()
                 .zip(&rule_costs)
-                .map(|(own, rule)| (own / rule).ln());
+                .map(|(cost, rule)| (cost / rule).ln());
             let logs = Vec::from_iter(logs.filter(|log| log.is_finite()));
             anyhow::Ok(CurvePoint {
                 iteration: trainer.iteration,
@@ -242,8 +242,8 @@ impl TrainingRun<'_> {
     ) -> anyhow::Result<Vec<Rollouts>> {
         let mut order = Vec::from_iter(0..episodes.len());
         order.sort_by_key(|env| Reverse(episodes[*env].jobs));
-        let played = in_parallel(self.threads, order.len(), &|turn| {
-            let env: usize = order[turn];
+        let played = in_parallel(self.threads, order.len(), &|position| {
+            let env: usize = order[position];
             episodes[env].with(|episode| trainer.collect(episode, env as u64))
         })?;
         let mut batch = vec![Rollouts::default(); episodes.len()];

@@ -1,4 +1,5 @@
-//! `berth-train evaluate`: the learned policy beside every baseline, family by family, as a table in Markdown.
+//! `berth-train evaluate`: runs a benchmark suite and prints Markdown tables. The suites for job sizing are defined
+//! here.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -21,22 +22,20 @@ use berth_world::workload_sim::adaptive::SpeedKnowledge;
 use clap::{Args, ValueEnum};
 use rand_chacha::ChaCha8Rng;
 
-use crate::rollout::{Times, rollout};
-use crate::workloads::{Case, Library};
+use crate::rollout::{RunTimes, rollout};
+use crate::workloads::sia::{SiaDataset, SiaScenario};
 use crate::{packing, suites};
 
-/// Seconds in an hour.
 const HOUR_S: f64 = 3600.0;
 
-/// How many times as fast jobs come where GPUs are hot: with one load, which GPU gets hot under whom decides too much.
+/// Arrival rate factors of the `hot` suite. At a single load, the result depends too much on which job's GPU throttles.
 const HOT_LOADS: [f64; 8] = [0.7, 0.8, 0.9, 1.0, 1.1, 1.2, 1.35, 1.5];
 
-/// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct EvaluateOptions {
     /// The benchmark suite to run.
     #[arg(long, value_enum)]
-    pub suite: Suite,
+    pub suite: SuiteName,
     /// Weight files to evaluate instead of the shipped weights: the same training with different seeds.
     #[arg(long, value_name = "FILE")]
     pub artifact: Vec<PathBuf>,
@@ -50,9 +49,8 @@ pub struct EvaluateOptions {
     pub agent: suites::agent::AgentSuiteOptions,
 }
 
-/// Workloads by what they are for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Suite {
+pub enum SuiteName {
     /// Validation set: philly-5 and 6 of Sia's artifact, also at higher loads and on larger clusters. Alias: validation.
     #[value(alias = "validation")]
     Choice,
@@ -93,14 +91,14 @@ pub enum Suite {
     Services,
 }
 
-/// Workloads that belong together.
-struct Family {
+/// The workloads of one table.
+struct WorkloadFamily {
     name: &'static str,
-    cases: Vec<Case>,
+    scenarios: Vec<SiaScenario>,
 }
 
-impl Suite {
-    fn families(self) -> Vec<Family> {
+impl SuiteName {
+    fn families(self) -> Vec<WorkloadFamily> {
         const PHILLY: [&str; 2] = ["philly/workload-5", "philly/workload-6"];
         const SATURN: [&str; 4] = [
             "saturn/workload-1",
@@ -110,27 +108,27 @@ impl Suite {
         ];
         const RATE: [&str; 2] = ["scale/rate_50/workload-1", "scale/rate_50/workload-2"];
         let family = |name: &'static str, workloads: &[&'static str], load, copies| {
-            let case = |&workload: &&'static str| Case {
+            let scenario = |&workload: &&'static str| SiaScenario {
                 workload,
                 load,
                 copies,
                 hot: self == Self::Hot,
-                on_event: false,
+                event_driven: false,
             };
-            let cases = workloads.iter().map(case).collect();
-            Family { name, cases }
+            let scenarios = workloads.iter().map(scenario).collect();
+            WorkloadFamily { name, scenarios }
         };
-        let on_event = |mut family: Family| {
+        let event_driven = |mut family: WorkloadFamily| {
             family
-                .cases
+                .scenarios
                 .iter_mut()
-                .for_each(|case| case.on_event = true);
+                .for_each(|scenario| scenario.event_driven = true);
             family
         };
         match self {
             Self::Choice => vec![
                 family("philly-5,6", &PHILLY, 1.0, 1),
-                on_event(family("philly-5,6, event-driven rounds", &PHILLY, 1.0, 1)),
+                event_driven(family("philly-5,6, event-driven rounds", &PHILLY, 1.0, 1)),
                 family("philly-5,6, 1.5 times as fast", &PHILLY, 1.5, 1),
                 family("philly-5,6, twice as fast", &PHILLY, 2.0, 1),
                 family("philly-5,6, twice, on 128 GPUs", &PHILLY, 1.0, 2),
@@ -142,33 +140,36 @@ impl Suite {
             ],
             Self::Hot => {
                 let loads = HOT_LOADS.iter();
-                let cases = loads.flat_map(|load| family("", &PHILLY, *load, 1).cases);
-                vec![Family {
+                let scenarios = loads.flat_map(|load| family("", &PHILLY, *load, 1).scenarios);
+                vec![WorkloadFamily {
                     name: "philly-5,6 at 0.7 to 1.5 times the load, hot GPUs",
-                    cases: cases.collect(),
+                    scenarios: scenarios.collect(),
                 }]
             }
             _ => Vec::new(),
         }
     }
 
-    fn rows(self) -> Vec<Row> {
-        let blind = |row: &Row| match row.kind {
-            Kind::Learned(memory) => Some(Row {
-                is_blind: true,
-                knows: match memory {
-                    Memory::Nothing => "the same, but no telemetry",
-                    Memory::Most => return None,
-                    Memory::All => "philly-1 to 4, too, but no telemetry",
+    fn rows(self) -> Vec<PolicyRow> {
+        let without_telemetry = |row: &PolicyRow| match row.kind {
+            PolicyKind::Learned(coverage) => Some(PolicyRow {
+                hides_telemetry: true,
+                prior_knowledge: match coverage {
+                    PriorCoverage::Nothing => "the same, but no telemetry",
+                    PriorCoverage::ExceptHeldOut => return None,
+                    PriorCoverage::All => "philly-1 to 4, too, but no telemetry",
                 },
                 ..*row
             }),
-            Kind::Sia(_) | Kind::Told | Kind::Alone | Kind::Flow(_) => None,
+            PolicyKind::Sia(_)
+            | PolicyKind::SiaWithPriors
+            | PolicyKind::Solo
+            | PolicyKind::Flow(_) => None,
         };
         match self {
             Self::Hot => ROWS
                 .iter()
-                .flat_map(|row| [Some(*row), blind(row)])
+                .flat_map(|row| [Some(*row), without_telemetry(row)])
                 .flatten()
                 .collect(),
             _ => ROWS.to_vec(),
@@ -176,156 +177,157 @@ impl Suite {
     }
 }
 
-/// A row of the table.
 #[derive(Clone, Copy)]
-struct Row {
+struct PolicyRow {
     policy: &'static str,
-    knows: &'static str,
-    kind: Kind,
-    /// It sees no telemetry.
-    is_blind: bool,
+    prior_knowledge: &'static str,
+    kind: PolicyKind,
+    hides_telemetry: bool,
 }
 
-/// A policy without telemetry.
-pub(crate) struct Blind(pub(crate) Box<dyn Policy>);
+/// Hides GPU telemetry from a policy.
+pub(crate) struct WithoutTelemetry(pub(crate) Box<dyn Policy>);
 
-impl Policy for Blind {
+impl Policy for WithoutTelemetry {
     fn name(&self) -> &str {
         self.0.name()
     }
 
-    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
-        let view = ClusterSnapshot {
+    fn propose(&mut self, snapshot: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        let snapshot = ClusterSnapshot {
             telemetry: GpuTelemetry::default(),
-            ..view.clone()
+            ..snapshot.clone()
         };
-        self.0.propose(&view, rng)
+        self.0.propose(&snapshot, rng)
     }
 }
 
-/// A policy that is told how fast jobs of like kind were, in place of what each job has shown itself.
-struct Told {
+/// Gives a policy the speed forecast of each job's family, instead of the job's own measurements.
+struct WithSpeedPriors {
     policy: Box<dyn Policy>,
     priors: FamilyPriors,
 }
 
-impl Policy for Told {
+impl Policy for WithSpeedPriors {
     fn name(&self) -> &str {
         self.policy.name()
     }
 
-    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
-        self.priors.observe(view);
-        let mut view = view.clone();
-        for job in view.state.jobs.values() {
-            let shown = view.estimates.get(&job.id);
-            let outlook = self.priors.forecast(job, shown.map(|shown| &**shown));
-            if let Some(speed) = outlook.speed {
-                let told = JobEstimate {
+    fn propose(&mut self, snapshot: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        self.priors.observe(snapshot);
+        let mut snapshot = snapshot.clone();
+        for job in snapshot.state.jobs.values() {
+            let measured = snapshot.estimates.get(&job.id);
+            let forecast = self
+                .priors
+                .forecast(job, measured.map(|measured| &**measured));
+            if let Some(speed) = forecast.speed {
+                let estimate = JobEstimate {
                     speed: Some(speed),
-                    // Whose speed is known needs no trying out.
+                    // A job whose speed is known needs no profiling.
                     max_workers: 0,
-                    ..shown.map(|shown| (**shown).clone()).unwrap_or_default()
+                    ..measured
+                        .map(|measured| (**measured).clone())
+                        .unwrap_or_default()
                 };
-                view.estimates.insert(job.id, Arc::new(told));
+                snapshot.estimates.insert(job.id, Arc::new(estimate));
             }
         }
-        self.policy.propose(&view, rng)
+        self.policy.propose(&snapshot, rng)
     }
 }
 
-/// What decides in a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PolicyKind {
     Sia(SpeedKnowledge),
-    /// Sia, with what `flow` remembers of the workloads that may be trained on.
-    Told,
-    /// Each job alone on the cluster.
-    Alone,
-    Flow(Memory),
-    Learned(Memory),
+    /// Sia, with the priors that `flow` learns from the training workloads.
+    SiaWithPriors,
+    /// Each job runs alone on the cluster.
+    Solo,
+    Flow(PriorCoverage),
+    Learned(PriorCoverage),
 }
 
-/// What is remembered of the workloads that may be trained on.
+/// The applications of the training workloads that a policy has priors for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Memory {
+enum PriorCoverage {
     Nothing,
-    /// All but [`LEFT_OUT`](crate::workloads::LEFT_OUT).
-    Most,
+    /// All but [`HELD_OUT_APPLICATION`](crate::workloads::sia::HELD_OUT_APPLICATION).
+    ExceptHeldOut,
     All,
 }
 
-const ROWS: [Row; 9] = [
-    Row {
+const ROWS: [PolicyRow; 9] = [
+    PolicyRow {
         policy: "sia",
-        knows: "each job's measured throughput",
-        kind: Kind::Sia(SpeedKnowledge::Learned),
-        is_blind: false,
+        prior_knowledge: "each job's measured throughput",
+        kind: PolicyKind::Sia(SpeedKnowledge::Learned),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "sia-true",
-        knows: "all true throughputs",
-        kind: Kind::Sia(SpeedKnowledge::Oracle),
-        is_blind: false,
+        prior_knowledge: "all true throughputs",
+        kind: PolicyKind::Sia(SpeedKnowledge::Oracle),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "sia",
-        knows: "philly-1 to 4, too",
-        kind: Kind::Told,
-        is_blind: false,
+        prior_knowledge: "philly-1 to 4, too",
+        kind: PolicyKind::SiaWithPriors,
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "flow",
-        knows: "jobs since the start",
-        kind: Kind::Flow(Memory::Nothing),
-        is_blind: false,
+        prior_knowledge: "jobs since the start",
+        kind: PolicyKind::Flow(PriorCoverage::Nothing),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "learned",
-        knows: "jobs since the start",
-        kind: Kind::Learned(Memory::Nothing),
-        is_blind: false,
+        prior_knowledge: "jobs since the start",
+        kind: PolicyKind::Learned(PriorCoverage::Nothing),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "learned",
-        knows: "philly-1 to 4 but for deepspeech2, too",
-        kind: Kind::Learned(Memory::Most),
-        is_blind: false,
+        prior_knowledge: "philly-1 to 4 but for deepspeech2, too",
+        kind: PolicyKind::Learned(PriorCoverage::ExceptHeldOut),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "flow",
-        knows: "philly-1 to 4, too",
-        kind: Kind::Flow(Memory::All),
-        is_blind: false,
+        prior_knowledge: "philly-1 to 4, too",
+        kind: PolicyKind::Flow(PriorCoverage::All),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "learned",
-        knows: "philly-1 to 4, too",
-        kind: Kind::Learned(Memory::All),
-        is_blind: false,
+        prior_knowledge: "philly-1 to 4, too",
+        kind: PolicyKind::Learned(PriorCoverage::All),
+        hides_telemetry: false,
     },
-    Row {
+    PolicyRow {
         policy: "each job alone",
-        knows: "everything",
-        kind: Kind::Alone,
-        is_blind: false,
+        prior_knowledge: "everything",
+        kind: PolicyKind::Solo,
+        hides_telemetry: false,
     },
 ];
 
-/// Figures of a family under one policy.
+/// The results of one policy on a workload family.
 #[derive(Clone, Debug)]
-struct Figures {
+struct FamilyMetrics {
     mean_h: f64,
-    /// Mean time to completion of each run.
+    /// The mean completion time of each run.
     runs_h: Vec<f64>,
-    /// Over all jobs of the family together.
+    /// The 99th percentile over the jobs of all runs.
     p99_h: f64,
     makespan_h: f64,
     restarts: f64,
 }
 
-impl Figures {
-    fn of(runs: &[Times]) -> Self {
+impl FamilyMetrics {
+    fn from_runs(runs: &[RunTimes]) -> Self {
         let mut jct_s: Vec<f64> = runs
             .iter()
             .flat_map(|run| run.jct_s.iter().copied())
@@ -347,89 +349,98 @@ impl Figures {
     }
 }
 
-/// Everything that a run needs.
-struct Bench {
-    library: Library,
-    past: FamilyPriors,
-    past_without: FamilyPriors,
+struct SizingBenchmark {
+    dataset: SiaDataset,
+    full_priors: FamilyPriors,
+    partial_priors: FamilyPriors,
     networks: Vec<ScoringNetwork>,
     mechanism: workload_sim::RestartMechanism,
 }
 
-impl Bench {
-    fn run(&self, row: &Row, network: usize, case: &Case) -> anyhow::Result<Times> {
+impl SizingBenchmark {
+    fn run(
+        &self,
+        row: &PolicyRow,
+        network: usize,
+        scenario: &SiaScenario,
+    ) -> anyhow::Result<RunTimes> {
         let knowledge = match row.kind {
-            Kind::Sia(knowledge) => knowledge,
-            Kind::Told | Kind::Alone | Kind::Flow(_) | Kind::Learned(_) => SpeedKnowledge::Learned,
+            PolicyKind::Sia(knowledge) => knowledge,
+            PolicyKind::SiaWithPriors
+            | PolicyKind::Solo
+            | PolicyKind::Flow(_)
+            | PolicyKind::Learned(_) => SpeedKnowledge::Learned,
         };
-        let reading = SiaOptions {
+        let sia_options = SiaOptions {
             knowledge,
             ..SiaOptions::default()
         };
-        let mut setting = self.library.setting(case, &reading)?;
-        if matches!(row.kind, Kind::Flow(_) | Kind::Learned(_)) {
-            setting.mechanism = self.mechanism;
+        let mut settings = self.dataset.settings(scenario, &sia_options)?;
+        if matches!(row.kind, PolicyKind::Flow(_) | PolicyKind::Learned(_)) {
+            settings.mechanism = self.mechanism;
         }
-        let priors = |memory: Memory| match memory {
-            Memory::Nothing => FamilyPriors::default(),
-            Memory::Most => self.past_without.clone(),
-            Memory::All => self.past.clone(),
+        let priors = |coverage: PriorCoverage| match coverage {
+            PriorCoverage::Nothing => FamilyPriors::default(),
+            PriorCoverage::ExceptHeldOut => self.partial_priors.clone(),
+            PriorCoverage::All => self.full_priors.clone(),
         };
         let config = FlowConfig::default();
         let mut policy: Box<dyn Policy> = match row.kind {
-            Kind::Alone => return Times::of(&workload_sim::run_solo(&setting)),
-            Kind::Sia(_) => Box::new(Sia::default()),
-            Kind::Told => Box::new(Told {
+            PolicyKind::Solo => return RunTimes::from_outcome(&workload_sim::run_solo(&settings)),
+            PolicyKind::Sia(_) => Box::new(Sia::default()),
+            PolicyKind::SiaWithPriors => Box::new(WithSpeedPriors {
                 policy: Box::new(Sia::default()),
-                priors: priors(Memory::All),
+                priors: priors(PriorCoverage::All),
             }),
-            Kind::Flow(memory) => Box::new(Flow::new(config, priors(memory))),
-            Kind::Learned(memory) => {
+            PolicyKind::Flow(coverage) => Box::new(Flow::new(config, priors(coverage))),
+            PolicyKind::Learned(coverage) => {
                 let network = self.networks[network].clone();
-                Box::new(LearnedPolicy::new(config, network, priors(memory)))
+                Box::new(LearnedPolicy::new(config, network, priors(coverage)))
             }
         };
-        if row.is_blind {
-            policy = Box::new(Blind(policy));
+        if row.hides_telemetry {
+            policy = Box::new(WithoutTelemetry(policy));
         }
-        rollout(&setting, policy.as_mut())
+        rollout(&settings, policy.as_mut())
     }
 
-    /// Figures of each row with each network; rows without one have a single entry.
-    fn family(
+    /// Returns each row's metrics for each network. A row that uses no network has a single entry.
+    fn run_family(
         &self,
-        rows: &[Row],
-        family: &Family,
+        rows: &[PolicyRow],
+        family: &WorkloadFamily,
         threads: usize,
-    ) -> anyhow::Result<Vec<Vec<Figures>>> {
-        let networks = |row: &Row| match row.kind {
-            Kind::Learned(_) => self.networks.len(),
-            Kind::Sia(_) | Kind::Told | Kind::Alone | Kind::Flow(_) => 1,
+    ) -> anyhow::Result<Vec<Vec<FamilyMetrics>>> {
+        let networks = |row: &PolicyRow| match row.kind {
+            PolicyKind::Learned(_) => self.networks.len(),
+            PolicyKind::Sia(_)
+            | PolicyKind::SiaWithPriors
+            | PolicyKind::Solo
+            | PolicyKind::Flow(_) => 1,
         };
-        let cases = &family.cases;
-        let turns = rows.iter().flat_map(|row| {
-            let each = (0..networks(row)).map(move |network| (row, network));
-            each.flat_map(move |turn| cases.iter().map(move |case| (turn, case)))
+        let scenarios = &family.scenarios;
+        let planned = rows.iter().flat_map(|row| {
+            let policies = (0..networks(row)).map(move |network| (row, network));
+            policies
+                .flat_map(move |policy| scenarios.iter().map(move |scenario| (policy, scenario)))
         });
-        let turns: Vec<((&Row, usize), &Case)> = turns.collect();
-        let runs = with_progress(threads, turns.len(), &|turn| {
-            let ((row, network), case) = turns[turn];
-            self.run(row, network, case)
+        let planned: Vec<((&PolicyRow, usize), &SiaScenario)> = planned.collect();
+        let runs = with_progress(threads, planned.len(), &|index| {
+            let ((row, network), scenario) = planned[index];
+            self.run(row, network, scenario)
         })?;
-        let mut figures = runs.chunks(family.cases.len()).map(Figures::of);
+        let mut metrics = runs
+            .chunks(family.scenarios.len())
+            .map(FamilyMetrics::from_runs);
         let rows = rows.iter();
-        let rows = rows.map(|row| figures.by_ref().take(networks(row)).collect());
+        let rows = rows.map(|row| metrics.by_ref().take(networks(row)).collect());
         Ok(rows.collect())
     }
 }
 
-/// Measures and prints.
-///
-/// # Errors
-/// If a file is not sound, or a run breaks off.
 pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
     ensure!(
-        options.suite == Suite::Agent
+        options.suite == SuiteName::Agent
             || (options.agent.only.is_empty() && options.agent.ablation.is_none()),
         "--only and --ablation need --suite agent"
     );
@@ -443,50 +454,52 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
         Ok(())
     };
     match options.suite {
-        Suite::Shared => for_each(suites::shared::evaluate),
-        Suite::Guarantees => for_each(suites::guarantees::cost),
-        Suite::Violations => for_each(suites::guarantees::violations),
-        Suite::Mix => for_each(suites::mix::evaluate),
-        Suite::Sharing => for_each(suites::sharing::evaluate),
-        Suite::Sites => for_each(suites::sites::evaluate),
-        Suite::Starts => for_each(suites::starts::evaluate),
-        Suite::Services => for_each(crate::services::evaluate),
-        Suite::Lean => for_each(suites::generated::lean),
-        Suite::Agent => suites::agent::evaluate(&models()?, &options.agent, threads, out),
-        Suite::BuiltIn => suites::generated::built_in(&models()?, threads, out),
-        Suite::Placement => suites::placement::evaluate(&models()?, threads, out),
-        Suite::Layers => suites::layers::evaluate(&models()?, threads, out),
-        Suite::Packing => {
+        SuiteName::Shared => for_each(suites::shared::evaluate),
+        SuiteName::Guarantees => for_each(suites::guarantees::cost),
+        SuiteName::Violations => for_each(suites::guarantees::violations),
+        SuiteName::Mix => for_each(suites::mix::evaluate),
+        SuiteName::Sharing => for_each(suites::sharing::evaluate),
+        SuiteName::Sites => for_each(suites::sites::evaluate),
+        SuiteName::Starts => for_each(suites::starts::evaluate),
+        SuiteName::Services => for_each(crate::services::evaluate),
+        SuiteName::Lean => for_each(suites::generated::lean),
+        SuiteName::Agent => suites::agent::evaluate(&models()?, &options.agent, threads, out),
+        SuiteName::BuiltIn => suites::generated::built_in(&models()?, threads, out),
+        SuiteName::Placement => suites::placement::evaluate(&models()?, threads, out),
+        SuiteName::Layers => suites::layers::evaluate(&models()?, threads, out),
+        SuiteName::Packing => {
             let weights = artifacts(options, PackingWeights::from_json, PackingWeights::shipped)?;
             packing::evaluate(&weights, threads, out)
         }
-        Suite::Choice | Suite::Unseen | Suite::Hot => evaluate_sizing(options, models()?),
+        SuiteName::Choice | SuiteName::Unseen | SuiteName::Hot => {
+            evaluate_sizing(options, models()?)
+        }
     }
 }
 
-/// A suite that prints a table for one artifact, on so many threads.
+/// A suite that prints a table for one artifact. The second argument is the number of threads.
 type ArtifactSuite = fn(&ModelArtifact, usize, &mut dyn Write) -> anyhow::Result<()>;
 
 fn evaluate_sizing(options: &EvaluateOptions, models: Vec<ModelArtifact>) -> anyhow::Result<()> {
     let networks = models.into_iter().map(|artifact| artifact.sizing).collect();
-    let library = Library::open()?;
-    let bench = Bench {
+    let dataset = SiaDataset::open()?;
+    let benchmark = SizingBenchmark {
         mechanism: options.changes.into(),
-        past: library.past(true)?,
-        past_without: library.past(false)?,
-        library,
+        full_priors: dataset.training_priors(true)?,
+        partial_priors: dataset.training_priors(false)?,
+        dataset,
         networks,
     };
     let mut out = std::io::stdout().lock();
     let rows = options.suite.rows();
     for family in options.suite.families() {
-        let figures = bench.family(&rows, &family, options.jobs)?;
-        write(&mut out, family.name, &rows, &figures)?;
+        let metrics = benchmark.run_family(&rows, &family, options.jobs)?;
+        write_table(&mut out, family.name, &rows, &metrics)?;
     }
     Ok(())
 }
 
-/// The artifacts asked for, or the one that comes with the program.
+/// Reads the `--artifact` files, or returns the shipped weights if there are none.
 fn artifacts<T, E: std::error::Error + Send + Sync + 'static>(
     options: &EvaluateOptions,
     read: fn(&[u8]) -> Result<T, E>,
@@ -500,7 +513,7 @@ fn artifacts<T, E: std::error::Error + Send + Sync + 'static>(
     Ok(artifacts)
 }
 
-/// What is in this file. An error names it.
+/// Reads and parses a file. Errors include its path.
 pub(crate) fn read_file<T, E: std::error::Error + Send + Sync + 'static>(
     path: &Path,
     read: fn(&[u8]) -> Result<T, E>,
@@ -509,11 +522,11 @@ pub(crate) fn read_file<T, E: std::error::Error + Send + Sync + 'static>(
     read(&file).with_context(|| path.display().to_string())
 }
 
-fn write(
+fn write_table(
     out: &mut impl Write,
     family: &str,
-    rows: &[Row],
-    figures: &[Vec<Figures>],
+    rows: &[PolicyRow],
+    metrics: &[Vec<FamilyMetrics>],
 ) -> anyhow::Result<()> {
     writeln!(out, "{family}:\n")?;
     writeln!(
@@ -524,10 +537,10 @@ fn write(
         out,
         "| --- | --- | --- | --- | --- | --- | --- | --- | --- |"
     )?;
-    let sia = &figures[0][0];
-    for (row, figures) in rows.iter().zip(figures) {
-        let mean = |value: &dyn Fn(&Figures) -> f64, decimals| {
-            let values: Vec<f64> = figures.iter().map(value).collect();
+    let sia = &metrics[0][0];
+    for (row, metrics) in rows.iter().zip(metrics) {
+        let mean = |value: &dyn Fn(&FamilyMetrics) -> f64, decimals| {
+            let values: Vec<f64> = metrics.iter().map(value).collect();
             MeanEstimate::from_samples(&values)
                 .map_or_else(String::new, |mean| mean.format(decimals))
         };
@@ -535,30 +548,34 @@ fn write(
             out,
             "| {} | {} | {} | {} | {} | {} | {} | {} | {} |",
             row.policy,
-            row.knows,
-            mean(&|f| f.mean_h, 3),
-            mean(&|f| f.mean_h / sia.mean_h, 3),
-            mean(&|f| f.p99_h, 2),
-            mean(&|f| f.p99_h / sia.p99_h, 3),
-            mean(&|f| f.makespan_h, 2),
-            mean(&|f| f.makespan_h / sia.makespan_h, 3),
-            mean(&|f| f.restarts, 2),
+            row.prior_knowledge,
+            mean(&|family| family.mean_h, 3),
+            mean(&|family| family.mean_h / sia.mean_h, 3),
+            mean(&|family| family.p99_h, 2),
+            mean(&|family| family.p99_h / sia.p99_h, 3),
+            mean(&|family| family.makespan_h, 2),
+            mean(&|family| family.makespan_h / sia.makespan_h, 3),
+            mean(&|family| family.restarts, 2),
         )?;
     }
-    for (at, row) in rows.iter().enumerate().filter(|(_, row)| row.is_blind) {
-        // What sees stands right before what does not.
-        let runs = |row: usize| figures[row].iter().flat_map(|figures| &figures.runs_h);
-        let longer: Vec<f64> = runs(at)
-            .zip(runs(at - 1))
-            .map(|(blind, h)| blind / h)
+    for (index, row) in rows
+        .iter()
+        .enumerate()
+        .filter(|(_, row)| row.hides_telemetry)
+    {
+        // The preceding row is the same policy with telemetry.
+        let runs = |row: usize| metrics[row].iter().flat_map(|metrics| &metrics.runs_h);
+        let slowdown: Vec<f64> = runs(index)
+            .zip(runs(index - 1))
+            .map(|(without_telemetry, with_telemetry)| without_telemetry / with_telemetry)
             .collect();
-        if let Some(longer) = MeanEstimate::from_samples(&longer) {
+        if let Some(slowdown) = MeanEstimate::from_samples(&slowdown) {
             writeln!(
                 out,
                 "\n{}, {}: {} times as long, run by run",
                 row.policy,
-                row.knows,
-                longer.format(3)
+                row.prior_knowledge,
+                slowdown.format(3)
             )?;
         }
     }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use berth_sim::output::EXIT_INTERRUPTED;
 use berth_sim::runner::RunInterrupted;
 use berth_train::search::SearchOptions;
-use berth_train::{environment, evaluate, import, packing, ppo, rule, site, train};
+use berth_train::{environment, evaluate, import, packing, ppo, rule, site, sizing};
 use clap::{Parser, Subcommand};
 
 /// Train the learned policies and compare them with baselines. `train`, `packing` and most suites of `evaluate` need BERTH_TRACES.
@@ -17,7 +17,6 @@ struct Arguments {
     command: Command,
 }
 
-/// What to do.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Train on a cluster's own history, such as a backup or what sacct prints, and test on its newest jobs.
@@ -45,9 +44,9 @@ enum Command {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let done = match Arguments::parse().command {
+    let result = match Arguments::parse().command {
         Command::Site(options) => site::run(&options),
-        Command::Train(options) => train::run(&options),
+        Command::Train(options) => sizing::run(&options),
         Command::Ppo(options) => ppo::run(&options),
         Command::Rule(options) => rule::run(&options),
         Command::Env(options) => environment::run(&options),
@@ -57,11 +56,11 @@ fn main() -> ExitCode {
         Command::Packing(options) => packing::run(&options),
         Command::Evaluate(options) => evaluate::run(&options),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<RunInterrupted>() => ExitCode::from(EXIT_INTERRUPTED),
         Err(error) => {
-            // Whoever closed the pipe has seen enough.
+            // If standard error is closed, there is nowhere to report that.
             let _ = writeln!(std::io::stderr(), "error: {error:#}");
             ExitCode::FAILURE
         }

@@ -1,7 +1,9 @@
-//! `berth-train packing`: weights for `learned-packing`.
+//! `berth-train packing`: trains the weights of `learned-packing`.
 //!
-//! A cluster is filled with recorded workloads, as in Weng et al. (USENIX ATC 2023, section 6); what costs is the share of all
-//! GPUs that is left unallocated when pods that ask for about as much as there is have arrived.
+//! A cluster is filled with recorded workloads, as in Weng et al. (USENIX ATC 2023, section 6). The cost is the
+//! fraction of GPUs left unallocated when demand reaches about the cluster's capacity.
+
+pub mod episode;
 
 use std::io::Write;
 
@@ -13,132 +15,142 @@ use berth_sim::reproduce::openb::{POD_LISTS, PackingExperiment};
 use berth_sim::runner::with_progress;
 use berth_sim::statistics::{MeanEstimate, mean_or_zero};
 
-use crate::filling::Filling;
-use crate::search::{Search, SearchOptions, Task};
-use crate::workloads::traces;
+use crate::packing::episode::PackingEpisode;
+use crate::search::{SearchOptions, SearchTask, WeightSearch};
+use crate::workloads::require_traces_dir;
 
-/// Orders of arrival to train on, and those to choose by.
-const TRAINED: [u64; 3] = [42, 43, 44];
-const CHOICE: [u64; 2] = [45, 46];
-/// Orders of arrival for the report alone.
-const UNSEEN: [u64; 5] = [47, 48, 49, 50, 51];
-/// Lists for the report alone.
-const UNSEEN_LISTS: [&str; 5] = ["cpu037", "cpu072", "cpu235", "gpushare20", "gpuspec05"];
-/// What has arrived, in percent of the cluster, where policies are compared.
-const ARRIVED: [u32; 2] = [100, 130];
+/// Each seed selects an arrival order.
+const TRAINING_SEEDS: [u64; 3] = [42, 43, 44];
+const VALIDATION_SEEDS: [u64; 2] = [45, 46];
+const TEST_SEEDS: [u64; 5] = [47, 48, 49, 50, 51];
+/// Pod lists that are used for neither training nor validation.
+const TEST_LISTS: [&str; 5] = ["cpu037", "cpu072", "cpu235", "gpushare20", "gpuspec05"];
+/// The demands at which policies are compared, in percent of capacity.
+const DEMAND_PERCENTS: [u32; 2] = [100, 130];
 
-/// Clusters that fill up.
-struct Fillings {
-    lessons: Vec<Filling>,
-    choice: Vec<Filling>,
+struct PackingTask {
+    training_set: Vec<PackingEpisode>,
+    validation_set: Vec<PackingEpisode>,
 }
 
-impl Task for Fillings {
-    type Lesson = Filling;
-    const HEURISTIC: &str = "fgd";
-    const STEP: f64 = 0.3;
-    const TRUST: f64 = 1.0;
-    /// Every other list, and the next seed each time.
-    const PARTS: usize = 2 * TRAINED.len();
-    const ENDING: &str = "json";
+impl SearchTask for PackingTask {
+    type Episode = PackingEpisode;
+    const BASELINE: &str = "fgd";
+    const INITIAL_STEP_SIZE: f64 = 0.3;
+    const SHRINKAGE: f64 = 1.0;
+    /// A minibatch has every other pod list, each with one of the seeds.
+    const MINIBATCHES: usize = 2 * TRAINING_SEEDS.len();
+    const EXTENSION: &str = "json";
 
-    fn first(&self) -> Vec<f64> {
-        let mut first = vec![0.0; COUNT];
-        first[0] = -FEATURES[0].1;
-        first
+    fn initial_weights(&self) -> Vec<f64> {
+        let mut initial = vec![0.0; COUNT];
+        initial[0] = -FEATURES[0].1;
+        initial
     }
 
-    fn lessons(&self) -> &[Filling] {
-        &self.lessons
+    fn training_set(&self) -> &[PackingEpisode] {
+        &self.training_set
     }
 
-    fn choice(&self) -> &[Filling] {
-        &self.choice
+    fn validation_set(&self) -> &[PackingEpisode] {
+        &self.validation_set
     }
 
-    fn cost(&self, lesson: &Filling, tried: &[f64]) -> anyhow::Result<f64> {
-        Ok(lesson.cost(&weights(tried)))
+    fn cost(&self, episode: &PackingEpisode, parameters: &[f64]) -> anyhow::Result<f64> {
+        Ok(episode.cost(&weights(parameters)))
     }
 
-    fn artifact(&self, tried: &[f64], recipe: String, costs: &[f64]) -> Vec<u8> {
+    fn artifact(&self, parameters: &[f64], recipe: String, costs: &[f64]) -> Vec<u8> {
         let cost = mean_or_zero(costs);
         let results = format!("openb, orders 45 and 46: {cost:.4} of what fgd leaves unallocated");
-        weights(tried).to_json(recipe, results).into_bytes()
+        weights(parameters).to_json(recipe, results).into_bytes()
     }
 }
 
-/// Weights for what the search tries, which counts every number in its usual size.
-fn weights(tried: &[f64]) -> PackingWeights {
-    PackingWeights(std::array::from_fn(|at| {
-        (tried[at] / FEATURES[at].1) as f32
+/// Converts the search's parameters, which apply to features normalised by their typical scale.
+fn weights(parameters: &[f64]) -> PackingWeights {
+    PackingWeights(std::array::from_fn(|index| {
+        (parameters[index] / FEATURES[index].1) as f32
     }))
 }
 
-/// Trains.
-///
-/// # Errors
-/// If files cannot be read or written.
 pub fn run(options: &SearchOptions) -> anyhow::Result<()> {
-    let kind = format!("{} {TRAINED:?} {FEATURES:?}", Fillings::STEP);
-    let search = Search::open(options, &kind)?;
-    let fillings = Fillings {
-        lessons: Filling::all(&TRAINED, options.jobs)?,
-        choice: Filling::all(&CHOICE, options.jobs)?,
+    let fingerprint = format!(
+        "{} {TRAINING_SEEDS:?} {FEATURES:?}",
+        PackingTask::INITIAL_STEP_SIZE
+    );
+    let search = WeightSearch::open(options, &fingerprint)?;
+    let task = PackingTask {
+        training_set: PackingEpisode::load_all(&TRAINING_SEEDS, options.jobs)?,
+        validation_set: PackingEpisode::load_all(&VALIDATION_SEEDS, options.jobs)?,
     };
-    search.run(&fillings, "berth-train packing")
+    search.run(&task, "berth-train packing")
 }
 
-/// Prints what `fgd` and `learned-packing` leave unallocated, on lists and orders of arrival that nothing was trained or chosen
-/// on.
-///
-/// # Errors
-/// If a file is missing or wrong, or a run breaks off.
+/// Prints the GPUs that `fgd` and `learned-packing` leave unallocated with held-out arrival orders, also on held-out
+/// pod lists.
 pub fn evaluate(
-    tried: &[PackingWeights],
+    candidates: &[PackingWeights],
     threads: usize,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let traces = traces()?;
-    let lists: Vec<&str> = POD_LISTS.into_iter().chain(UNSEEN_LISTS).collect();
-    let runs = with_progress(threads, lists.len() * UNSEEN.len(), &|turn| {
-        let list = lists[turn / UNSEEN.len()];
-        let seed = UNSEEN[turn % UNSEEN.len()];
-        let packing = PackingExperiment::generate(&traces, list, seed)?;
-        let left = |mut policy: Box<dyn Policy>| -> anyhow::Result<[f64; ARRIVED.len()]> {
-            let at = packing.run_with(&mut *policy, 0)?;
-            Ok(ARRIVED.map(|load| 100.0 - at.get(&load).copied().unwrap_or(f64::NAN)))
-        };
-        let workload = &packing.workload;
-        let fgd = left(Box::new(BinPacker::new(Fgd::with_workload(
+    let traces = require_traces_dir()?;
+    let lists: Vec<&str> = POD_LISTS.into_iter().chain(TEST_LISTS).collect();
+    let runs = with_progress(threads, lists.len() * TEST_SEEDS.len(), &|index| {
+        let list = lists[index / TEST_SEEDS.len()];
+        let seed = TEST_SEEDS[index % TEST_SEEDS.len()];
+        let experiment = PackingExperiment::generate(&traces, list, seed)?;
+        let unallocated =
+            |mut policy: Box<dyn Policy>| -> anyhow::Result<[f64; DEMAND_PERCENTS.len()]> {
+                let allocated = experiment.run_with(&mut *policy, 0)?;
+                Ok(DEMAND_PERCENTS
+                    .map(|load| 100.0 - allocated.get(&load).copied().unwrap_or(f64::NAN)))
+            };
+        let workload = &experiment.workload;
+        let fgd = unallocated(Box::new(BinPacker::new(Fgd::with_workload(
             workload.clone(),
         ))))?;
-        let learned = tried.iter().map(|weights| {
+        let learned = candidates.iter().map(|weights| {
             let typical = WorkloadSource::fixed(workload.clone());
-            left(Box::new(BinPacker::new(LearnedPacking::new(
+            unallocated(Box::new(BinPacker::new(LearnedPacking::new(
                 *weights, typical,
             ))))
         });
-        let whole = left(berth_baselines::by_name_with_workload(
+        let full_policy = unallocated(berth_baselines::by_name_with_workload(
             "learned",
             |path| std::fs::read(path),
             workload,
         )?)?;
-        Ok(((fgd, learned.collect::<anyhow::Result<Vec<_>>>()?), whole))
+        Ok((
+            (fgd, learned.collect::<anyhow::Result<Vec<_>>>()?),
+            full_policy,
+        ))
     })?;
-    let (runs, whole): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
-    table(&lists, &runs, tried.len(), out)?;
-    let [full, over] =
-        [0, 1].map(|at| mean_or_zero(&whole.iter().map(|left| left[at]).collect::<Vec<_>>()));
+    let (runs, full_policy): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+    write_table(&lists, &runs, candidates.len(), out)?;
+    let [at_capacity, overloaded] = [0, 1].map(|index| {
+        mean_or_zero(
+            &full_policy
+                .iter()
+                .map(|unallocated| unallocated[index])
+                .collect::<Vec<_>>(),
+        )
+    });
     Ok(writeln!(
         out,
-        "\nUnder `learned`, over all lists: {full:.2} and {over:.2}"
+        "\nUnder `learned`, over all lists: {at_capacity:.2} and {overloaded:.2}"
     )?)
 }
 
-/// Of each run, what `fgd` leaves, and what each of the weights does.
-type Left = ([f64; 2], Vec<[f64; 2]>);
+/// One run's result at each of [`DEMAND_PERCENTS`]: under `fgd`, then under each candidate's weights.
+type UnallocatedPercents = ([f64; 2], Vec<[f64; 2]>);
 
-fn table(lists: &[&str], runs: &[Left], tried: usize, out: &mut impl Write) -> anyhow::Result<()> {
+fn write_table(
+    lists: &[&str],
+    runs: &[UnallocatedPercents],
+    candidates: usize,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
     writeln!(
         out,
         "Percentage of GPUs left unallocated when demand reaches 100 % and 130 % of capacity:\n"
@@ -154,25 +166,25 @@ fn table(lists: &[&str], runs: &[Left], tried: usize, out: &mut impl Write) -> a
     };
     let row = |name: &str, runs: &[(_, Vec<_>)]| {
         let mut text = format!("| {name} |");
-        for at in 0..ARRIVED.len() {
-            let fgd = mean(&mut runs.iter().map(|(fgd, _): &([f64; 2], _)| fgd[at]));
-            let each = (0..tried).map(|which| {
+        for index in 0..DEMAND_PERCENTS.len() {
+            let fgd = mean(&mut runs.iter().map(|(fgd, _): &([f64; 2], _)| fgd[index]));
+            let means = (0..candidates).map(|candidate| {
                 let learned = runs
                     .iter()
-                    .map(|(_, learned): &(_, Vec<[f64; 2]>)| learned[which][at]);
+                    .map(|(_, learned): &(_, Vec<[f64; 2]>)| learned[candidate][index]);
                 mean(&mut learned.into_iter())
             });
-            let each: Vec<f64> = each.collect();
-            let ratios: Vec<f64> = each.iter().map(|learned| learned / fgd).collect();
+            let means: Vec<f64> = means.collect();
+            let ratios: Vec<f64> = means.iter().map(|learned| learned / fgd).collect();
             let cell = |values: &[f64], decimals| {
                 MeanEstimate::from_samples(values)
                     .map_or_else(String::new, |mean| mean.format(decimals))
             };
-            text += &format!(" {fgd:.2} | {} | {} |", cell(&each, 2), cell(&ratios, 3));
+            text += &format!(" {fgd:.2} | {} | {} |", cell(&means, 2), cell(&ratios, 3));
         }
         text
     };
-    for (list, runs) in lists.iter().zip(runs.chunks(UNSEEN.len())) {
+    for (list, runs) in lists.iter().zip(runs.chunks(TEST_SEEDS.len())) {
         writeln!(out, "{}", row(list, runs))?;
     }
     writeln!(out, "{}", row("all", runs))?;

@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 use crate::agent::{AgentOptions, EpisodeSource, TrainingRun};
 use crate::evaluate::read_file;
 use crate::search::SearchOptions;
-use crate::train;
+use crate::sizing;
 
 const PRICES_GENERATIONS: u64 = 25;
 const DEFAULT_BACKEND: BackendName = if cfg!(feature = "torch") {
@@ -98,7 +98,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             jobs: options.jobs,
         };
         let start = given.unwrap_or_else(ModelArtifact::untrained);
-        return train::run_with_prices(&search, start, &format!("{command} --prices"));
+        return sizing::run_with_resize_costs(&search, start, &format!("{command} --prices"));
     }
 
     let backend = open_backend(options)?;

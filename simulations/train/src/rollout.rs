@@ -1,44 +1,42 @@
-//! One policy on one workload.
+//! Runs one policy on one workload in the full simulator.
 
 use std::ops::ControlFlow;
 
 use anyhow::bail;
 use berth_planner::policy::Policy;
+use berth_policy::FamilyPriors;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact};
 use berth_rl::Objective;
 use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::{self, JobTruth, SimOutcome, SimSettings};
 
-/// One job of so many is among the slowest.
-const SLOWEST: usize = 50;
-/// Weight of the slowest jobs beyond their part of the mean.
-const TAIL: f64 = 0.04;
+/// The tail is the slowest job in every this many.
+const TAIL_ONE_IN: usize = 50;
+/// The weight of the tail's mean completion time in the cost.
+const TAIL_WEIGHT: f64 = 0.04;
 const HOUR_S: f64 = 3_600.0;
 
-/// What counts of a run, in seconds.
+/// The result of a run. Each vector has one entry for each job.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Times {
-    /// Submissions, by job.
+pub struct RunTimes {
     pub submit_s: Vec<f64>,
-    /// From submission to end, by job.
+    /// Job completion times, from submission to end.
     pub jct_s: Vec<f64>,
-    /// From submission to first start, by job.
+    /// The times from submission to first start.
     pub wait_s: Vec<f64>,
-    /// The recorded runtime, or else the time that the job ran, by job.
+    /// The recorded runtime, or else the time that the job ran.
     pub runtime_s: Vec<f64>,
-    /// From the first submission to the last end.
+    /// The time from the first submission to the last end.
     pub makespan_s: f64,
-    /// Restarts of all jobs.
+    /// The total over all jobs, without free restarts.
     pub restarts: u64,
 }
 
-/// Runs it to its end.
-///
-/// # Errors
-/// If the run breaks off, or a job never ended.
-pub fn rollout(setting: &SimSettings, policy: &mut dyn Policy) -> anyhow::Result<Times> {
-    let outcome = workload_sim::run(setting, policy, &mut |_| ControlFlow::Continue(()))?;
-    let mut times = Times::of(&outcome)?;
-    for (runtime_s, job) in times.runtime_s.iter_mut().zip(&setting.trace.jobs) {
+/// Runs the simulation to its end. Fails if a job never ends.
+pub fn rollout(settings: &SimSettings, policy: &mut dyn Policy) -> anyhow::Result<RunTimes> {
+    let outcome = workload_sim::run(settings, policy, &mut |_| ControlFlow::Continue(()))?;
+    let mut times = RunTimes::from_outcome(&outcome)?;
+    for (runtime_s, job) in times.runtime_s.iter_mut().zip(&settings.trace.jobs) {
         if let JobTruth::Rigid(run) = job.truth {
             *runtime_s = run.run_ms as f64 / 1000.0;
         }
@@ -46,15 +44,24 @@ pub fn rollout(setting: &SimSettings, policy: &mut dyn Policy) -> anyhow::Result
     Ok(times)
 }
 
-impl Times {
-    /// What is made smaller by training: the mean time to completion, with something on top for the slowest jobs.
+/// Runs the learned policy with these weights and no priors.
+pub fn run_learned(artifact: &ModelArtifact, settings: &SimSettings) -> anyhow::Result<RunTimes> {
+    rollout(
+        settings,
+        &mut LearnedPolicy::from_artifact(artifact, FamilyPriors::default()),
+    )
+}
+
+impl RunTimes {
+    /// Returns the cost that training minimises: the mean completion time plus a penalty for the tail.
     pub fn cost(&self) -> f64 {
         let mut slowest = self.jct_s.clone();
         slowest.sort_by(|a, b| b.total_cmp(a));
-        mean_or_zero(&slowest) + TAIL * mean_or_zero(&slowest[..slowest.len().div_ceil(SLOWEST)])
+        mean_or_zero(&slowest)
+            + TAIL_WEIGHT * mean_or_zero(&slowest[..slowest.len().div_ceil(TAIL_ONE_IN)])
     }
 
-    /// The mean time to completion.
+    /// Returns the mean completion time.
     pub fn mean_s(&self) -> f64 {
         mean_or_zero(&self.jct_s)
     }
@@ -66,18 +73,15 @@ impl Times {
             .collect()
     }
 
-    /// Of a run in which all jobs ended.
-    ///
-    /// # Errors
-    /// If one did not.
-    pub fn of(outcome: &SimOutcome) -> anyhow::Result<Self> {
+    /// Fails if a job never ended.
+    pub fn from_outcome(outcome: &SimOutcome) -> anyhow::Result<Self> {
         let unfinished = outcome.jobs.iter().find(|job| job.end_ms.is_none());
         if let Some(job) = unfinished {
             bail!("{} never ended; it had {:?}", job.key, job.gpu_models);
         }
         let jobs = outcome.jobs.iter();
         let jct_ms = jobs.map(|job| job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms));
-        let figures = outcome.metrics("", "");
+        let metrics = outcome.metrics("", "");
         let submits = outcome.jobs.iter().map(|job| job.submit_ms as f64 / 1000.0);
         Ok(Self {
             submit_s: submits.collect(),
@@ -92,7 +96,7 @@ impl Times {
                 .iter()
                 .map(|job| job.placed_ms as f64 / 1000.0)
                 .collect(),
-            makespan_s: figures.makespan_s,
+            makespan_s: metrics.makespan_s,
             restarts: outcome
                 .jobs
                 .iter()

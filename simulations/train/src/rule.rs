@@ -49,7 +49,7 @@ fn moved(mut rule: PlacementRule, direction: &[f64], distance: f64) -> Placement
 /// Starts from the built-in parameters, and prints the tuned ones.
 ///
 /// # Errors
-/// If an episode breaks off.
+/// If an episode cannot be built.
 pub fn run(options: &RuleOptions) -> anyhow::Result<()> {
     let mut rule = PlacementRule::default();
     let mut rng = ScalingRng::new(options.seed, RNG_STREAM);

@@ -1,6 +1,8 @@
-//! `berth-train scaler`: the shipped weights for services, by policy gradients on made-up loads and half of the recorded ones.
+//! `berth-train scaler`: trains the shipped autoscaler by policy gradients, on synthetic loads and half of the recorded
+//! ones.
 //!
-//! The episodes are [`berth_scaling::fluid_model::learn`]'s. libtorch finds the gradient of their likelihood, and takes the steps.
+//! The episodes come from [`berth_scaling::fluid_model::training`]. libtorch computes the gradient and runs the
+//! optimiser.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -18,18 +20,17 @@ use safetensors::tensor::TensorView;
 use tch::nn::{self, OptimizerConfig};
 use tch::{Device, Kind, Tensor};
 
-use crate::services::{SERIES, recorded};
+use crate::services::{SERIES, load_series};
 
-const MADE_UP: usize = 16;
-/// Pairs of episodes of each lesson in a step.
+const SYNTHETIC_LOADS: usize = 16;
+/// Antithetic pairs of episodes for each environment in a step.
 const PAIRS: usize = 8;
-const RATE: f64 = 0.003;
-/// Steps between two looks at what the budget means for each lesson.
-const REVIEW_EVERY: u64 = 25;
-/// Share of its corrections that the network keeps: in full, they overshoot on loads that are unlike the lessons.
-const KEPT: f32 = 0.6;
+const LEARNING_RATE: f64 = 0.003;
+/// Steps between recalibrations of each environment to its miss budget.
+const RECALIBRATION_INTERVAL: u64 = 25;
+/// Scales the trained network's corrections, which at full size overshoot on loads unlike those of training.
+const OUTPUT_SHRINKAGE: f32 = 0.6;
 
-/// Where to, and for how long.
 #[derive(Clone, Debug, Args)]
 pub struct ScalerOptions {
     /// The weight file to write.
@@ -46,18 +47,16 @@ pub struct ScalerOptions {
     pub jobs: usize,
 }
 
-/// Every other one has another size and time to start, and of those every other one no job that waits.
-fn lesson_load(number: usize) -> anyhow::Result<LoadTrace> {
-    if let Some(at) = number.checked_sub(MADE_UP) {
-        return recorded(SERIES[2 * at]);
+/// Returns a synthetic load or, for higher numbers, a recorded one. Half of the synthetic loads have a random size and
+/// startup time, and in half of those no job waits for the GPUs.
+fn training_load(number: usize) -> anyhow::Result<LoadTrace> {
+    if let Some(index) = number.checked_sub(SYNTHETIC_LOADS) {
+        return load_series(SERIES[2 * index]);
     }
-    let mut random = ScalingRng::new(number as u64, 9);
+    let mut rng = ScalingRng::new(number as u64, 9);
     let (replicas, start_s) = match number % 2 {
         0 => (8.0, 120.0),
-        _ => (
-            random.log_uniform(1.0, 40.0),
-            random.log_uniform(20.0, 600.0),
-        ),
+        _ => (rng.log_uniform(1.0, 40.0), rng.log_uniform(20.0, 600.0)),
     };
     let ticks = spread_over_ticks(&synthetic::requests_per_minute(6, number as u64), 60.0, 0);
     let mut load = LoadTrace::for_replicas(ticks, replicas, start_s, 0.01);
@@ -65,41 +64,37 @@ fn lesson_load(number: usize) -> anyhow::Result<LoadTrace> {
     Ok(load)
 }
 
-/// What is to grow: the log-likelihood of the weights that were tried, each by its advantage.
-fn gain(weights: &Tensor, pairs: &[AntitheticPair]) -> Tensor {
+/// Returns the objective to maximise: the log-likelihood of the sampled weights, weighted by their advantages.
+fn surrogate_objective(weights: &Tensor, pairs: &[AntitheticPair]) -> Tensor {
     let noise: Vec<_> = pairs.iter().flat_map(|pair| &pair.noise).copied().collect();
     let noise = Tensor::from_slice(&noise).reshape([-1, WEIGHTS as i64]);
     let advantages =
         Tensor::from_slice(&pairs.iter().map(|pair| pair.advantage).collect::<Vec<_>>());
-    let likelihood = |tried: Tensor| {
-        ((tried - weights) / f64::from(NOISE_STD))
+    let log_likelihood = |sampled: Tensor| {
+        ((sampled - weights) / f64::from(NOISE_STD))
             .square()
             .sum_dim_intlist(1, false, Kind::Float)
             / -2.0
     };
-    let more = weights.detach() + &noise;
-    let less = weights.detach() - &noise;
-    ((likelihood(more) - likelihood(less)) * advantages / 4.0).mean(Kind::Float)
+    let plus = weights.detach() + &noise;
+    let minus = weights.detach() - &noise;
+    ((log_likelihood(plus) - log_likelihood(minus)) * advantages / 4.0).mean(Kind::Float)
 }
 
-/// Trains, and writes the file.
-///
-/// # Errors
-/// If the recorded loads are not there, or the file cannot be written.
 pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
     output::check_writable(&options.out)?;
     tch::set_num_threads(1);
     let threads = options.jobs;
     let mut network = ScalerNetwork::untrained(options.seed);
-    let loads = in_parallel(threads, MADE_UP + SERIES.len() / 2, &lesson_load)?;
-    let lesson = |at: usize| {
+    let loads = in_parallel(threads, SYNTHETIC_LOADS + SERIES.len() / 2, &training_load)?;
+    let env = |index: usize| {
         Ok(ScalingEnv::new(
-            &loads[at],
+            &loads[index],
             &network,
-            0..loads[at].requests.len(),
+            0..loads[index].requests.len(),
         ))
     };
-    let mut lessons: Vec<_> = in_parallel(threads, loads.len(), &lesson)?
+    let mut envs: Vec<_> = in_parallel(threads, loads.len(), &env)?
         .into_iter()
         .flatten()
         .collect();
@@ -107,25 +102,25 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
     let weights = store
         .root()
         .var_copy("weights", &Tensor::from_slice(&network.0[..]));
-    let mut optimizer = nn::Adam::default().build(&store, RATE)?;
+    let mut optimizer = nn::Adam::default().build(&store, LEARNING_RATE)?;
     let mut bar = ProgressReporter::new(options.steps, "steps");
     for step in 1..=options.steps {
-        let pairs = in_parallel(threads, lessons.len(), &|at| {
-            let mut random = ScalingRng::new(options.seed, step << 16 | at as u64);
+        let pairs = in_parallel(threads, envs.len(), &|index| {
+            let mut rng = ScalingRng::new(options.seed, step << 16 | index as u64);
             Ok((0..PAIRS)
-                .map(|_| lessons[at].run_pair(&network, &mut random))
+                .map(|_| envs[index].run_pair(&network, &mut rng))
                 .collect::<Vec<_>>())
         })?;
-        optimizer.set_lr(RATE * (1.05 - step as f64 / options.steps as f64));
-        optimizer.backward_step(&-gain(&weights, &pairs.concat()));
+        optimizer.set_lr(LEARNING_RATE * (1.05 - step as f64 / options.steps as f64));
+        optimizer.backward_step(&-surrogate_objective(&weights, &pairs.concat()));
         weights.detach().copy_data(&mut network.0[..], WEIGHTS);
-        if step % REVIEW_EVERY == 0 {
-            let reviewed = in_parallel(threads, lessons.len(), &|at| {
-                let mut lesson = lessons[at].clone();
-                Ok((lesson.recalibrate(&network).ln(), lesson))
+        if step % RECALIBRATION_INTERVAL == 0 {
+            let recalibrated = in_parallel(threads, envs.len(), &|index| {
+                let mut env = envs[index].clone();
+                Ok((env.recalibrate(&network).ln(), env))
             })?;
             let costs: Vec<f64>;
-            (costs, lessons) = reviewed.into_iter().unzip();
+            (costs, envs) = recalibrated.into_iter().unzip();
             writeln!(
                 std::io::stderr(),
                 "step {step}: {:.0} hours",
@@ -136,7 +131,7 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
     }
     network.0[HIDDEN_WEIGHTS..]
         .iter_mut()
-        .for_each(|weight| *weight *= KEPT);
+        .for_each(|weight| *weight *= OUTPUT_SHRINKAGE);
     let bytes: Vec<_> = network
         .0
         .iter()
@@ -154,23 +149,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libtorch_and_a_site_find_the_same_gradient() {
-        let mut random = ScalingRng::new(1, 0);
+    fn libtorch_gradient_equals_the_native_one() {
+        let mut rng = ScalingRng::new(1, 0);
         let pairs: Vec<_> = (0..5)
             .map(|_| AntitheticPair {
                 noise: (0..WEIGHTS)
-                    .map(|_| NOISE_STD * random.normal() as f32)
+                    .map(|_| NOISE_STD * rng.normal() as f32)
                     .collect(),
-                advantage: random.normal() as f32,
+                advantage: rng.normal() as f32,
             })
             .collect();
         let weights =
             Tensor::from_slice(&ScalerNetwork::untrained(0).0[..]).set_requires_grad(true);
-        gain(&weights, &pairs).backward();
-        let own = Tensor::from_slice(&berth_scaling::fluid_model::training::gradient(&pairs));
+        surrogate_objective(&weights, &pairs).backward();
+        let native = Tensor::from_slice(&berth_scaling::fluid_model::training::gradient(&pairs));
         assert!(
-            own.abs().max().double_value(&[]) > 1.0
-                && weights.grad().allclose(&own, 1e-3, 1e-2, false)
+            native.abs().max().double_value(&[]) > 1.0
+                && weights.grad().allclose(&native, 1e-3, 1e-2, false)
         );
     }
 }

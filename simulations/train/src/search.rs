@@ -1,8 +1,8 @@
-//! The search for weights, by covariance matrix adaptation (CMA-ES): it needs no gradient, only what weights cost.
+//! Gradient-free search for weights, by covariance matrix adaptation (CMA-ES).
 //!
-//! Source: Hansen, "The CMA evolution strategy: a tutorial", 2016. All that a generation tries meets the same lessons, so a
-//! hard lesson is hard for all of them. For a seed the search is the same each time, so what was tried so far is all that has
-//! to be kept to go on: a file with one cost in a line.
+//! Source: Hansen, "The CMA evolution strategy: a tutorial", 2016. All candidates of a generation play the same
+//! episodes, so their costs are comparable. The search is deterministic for a seed, so it resumes by replaying a trial
+//! log with one cost on each line.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -16,14 +16,12 @@ use berth_sim::statistics::mean_or_zero;
 use clap::Args;
 use cmaes::{CMAESOptions, DVector};
 
-use crate::events::Events;
+use crate::tensorboard::EventWriter;
 
-/// Weights that are tried in a generation.
-const TRIED: usize = 14;
-/// Generations between two looks at the lessons for choosing.
-const EVERY: u64 = 5;
+const POPULATION_SIZE: usize = 14;
+/// Generations between validations.
+const VALIDATION_INTERVAL: u64 = 5;
 
-/// How to search.
 #[derive(Clone, Debug, Args)]
 pub struct SearchOptions {
     /// Directory for weights, TensorBoard event files and the trial log. Training resumes from its contents.
@@ -33,7 +31,7 @@ pub struct SearchOptions {
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
     /// Stop after this many generations in total. Every fifth generation is validated, and the best weights are kept.
-    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u64).range(EVERY..))]
+    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u64).range(VALIDATION_INTERVAL..))]
     pub generations: u64,
     /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
@@ -46,54 +44,46 @@ impl SearchOptions {
     }
 }
 
-/// What weights are searched for.
-pub trait Task: Sync {
-    /// Something to decide.
-    type Lesson: Sync;
-    /// The heuristic that the search begins at.
-    const HEURISTIC: &str;
-    /// Standard deviation of what is tried at first.
-    const STEP: f64;
-    /// How far to go from the heuristic to what was found, as a share: where lessons tell little, some of it is chance.
-    const TRUST: f64;
-    /// Lessons are dealt out to so many generations.
-    const PARTS: usize;
-    /// Ending of the artifact's file.
-    const ENDING: &str;
+/// An optimisation problem for [`WeightSearch`].
+pub trait SearchTask: Sync {
+    type Episode: Sync;
+    /// The name of the policy that costs are relative to.
+    const BASELINE: &str;
+    /// The standard deviation of the first generation.
+    const INITIAL_STEP_SIZE: f64;
+    /// The fraction of the change from the initial weights that is kept. With noisy episodes, part of that change is
+    /// chance.
+    const SHRINKAGE: f64;
+    /// The training set is split into this many minibatches, and each generation plays one.
+    const MINIBATCHES: usize;
+    /// The file extension of the artifact.
+    const EXTENSION: &str;
 
-    /// Weights that decide like the heuristic.
-    fn first(&self) -> Vec<f64>;
+    fn initial_weights(&self) -> Vec<f64>;
 
-    /// What is trained on.
-    fn lessons(&self) -> &[Self::Lesson];
+    fn training_set(&self) -> &[Self::Episode];
 
-    /// What weights are chosen by.
-    fn choice(&self) -> &[Self::Lesson];
+    fn validation_set(&self) -> &[Self::Episode];
 
-    /// What weights cost in a lesson, relative to the heuristic; less is better.
-    ///
-    /// # Errors
-    /// If the lesson breaks off.
-    fn cost(&self, lesson: &Self::Lesson, weights: &[f64]) -> anyhow::Result<f64>;
+    /// Returns the cost of `weights` in an episode, relative to the baseline. Lower is better.
+    fn cost(&self, episode: &Self::Episode, weights: &[f64]) -> anyhow::Result<f64>;
 
-    /// The artifact's file, for weights with these costs in the lessons for choosing.
+    /// Serialises `weights`, whose costs on the validation set are `costs`.
     fn artifact(&self, weights: &[f64], recipe: String, costs: &[f64]) -> Vec<u8>;
 }
 
-/// What has been tried so far, by what it cost.
+/// A resumable search, with its trial log.
 #[derive(Debug)]
-pub struct Search<'o> {
+pub struct WeightSearch<'o> {
     options: &'o SearchOptions,
-    known: Vec<f64>,
+    logged_costs: Vec<f64>,
     file: File,
 }
 
-impl<'o> Search<'o> {
-    /// Opens the folder. `kind` is all that costs depend on beside the seed.
-    ///
-    /// # Errors
-    /// If it cannot be written, or has trials of another kind.
-    pub fn open(options: &'o SearchOptions, kind: &str) -> anyhow::Result<Self> {
+impl<'o> WeightSearch<'o> {
+    /// Opens or creates the trial log, and fails if it has another `fingerprint`. That must cover everything but the
+    /// seed that costs depend on.
+    pub fn open(options: &'o SearchOptions, fingerprint: &str) -> anyhow::Result<Self> {
         let out = &options.out;
         std::fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
         let path = options.path("costs", "txt");
@@ -104,84 +94,93 @@ impl<'o> Search<'o> {
             .open(&path)?;
         let mut text = String::new();
         file.read_to_string(&mut text)?;
-        // A line that was cut short does not count.
+        // Drop a partly written last line.
         text.truncate(text.rfind('\n').map_or(0, |end| end + 1));
         file.set_len(text.len() as u64)?;
-        let kind = format!("{TRIED} {kind}");
+        let fingerprint = format!("{POPULATION_SIZE} {fingerprint}");
         if text.is_empty() {
-            file.write_all(format!("{kind}\n").as_bytes())?;
+            file.write_all(format!("{fingerprint}\n").as_bytes())?;
         }
         let mut lines = text.lines();
         ensure!(
-            lines.next().is_none_or(|first| first == kind),
+            lines.next().is_none_or(|header| header == fingerprint),
             "{}: these trials were of another kind, or of another history; hint: another --out",
             path.display()
         );
-        let known = lines.map(str::parse).collect::<Result<_, _>>();
-        let known = known.with_context(|| format!("{}: not a number in a line", path.display()))?;
+        let logged_costs = lines.map(str::parse).collect::<Result<_, _>>();
+        let logged_costs =
+            logged_costs.with_context(|| format!("{}: not a number in a line", path.display()))?;
         Ok(Self {
             options,
-            known,
+            logged_costs,
             file,
         })
     }
 
-    /// Like [`open`](Self::open), but discards trials of another kind.
-    pub(crate) fn open_or_restart(options: &'o SearchOptions, kind: &str) -> anyhow::Result<Self> {
-        if let Ok(search) = Self::open(options, kind) {
+    /// Like [`open`](Self::open), but discards a log with another fingerprint.
+    pub(crate) fn open_or_restart(
+        options: &'o SearchOptions,
+        fingerprint: &str,
+    ) -> anyhow::Result<Self> {
+        if let Ok(search) = Self::open(options, fingerprint) {
             return Ok(search);
         }
         // If the file cannot be removed, opening it again reports the cause.
         let _ = std::fs::remove_file(options.path("costs", "txt"));
-        Self::open(options, kind)
+        Self::open(options, fingerprint)
     }
 
-    /// The cost of the weights that are tried after `number` others, which is only read where it was found before.
-    fn try_out<T: Task>(&mut self, task: &T, number: usize, tried: &[f64]) -> anyhow::Result<f64> {
-        if let Some(cost) = self.known.get(number) {
+    /// Returns the cost of the trial with this number, from the log if it has been run before.
+    fn run_trial<T: SearchTask>(
+        &mut self,
+        task: &T,
+        number: usize,
+        candidate: &[f64],
+    ) -> anyhow::Result<f64> {
+        if let Some(cost) = self.logged_costs.get(number) {
             return Ok(*cost);
         }
-        let lessons = task.lessons().iter().skip(number / TRIED % T::PARTS);
-        let lessons: Vec<&T::Lesson> = lessons.step_by(T::PARTS).collect();
-        let costs = in_parallel(self.options.jobs, lessons.len(), &|turn| {
-            task.cost(lessons[turn], tried)
+        let episodes = task
+            .training_set()
+            .iter()
+            .skip(number / POPULATION_SIZE % T::MINIBATCHES);
+        let episodes: Vec<&T::Episode> = episodes.step_by(T::MINIBATCHES).collect();
+        let costs = in_parallel(self.options.jobs, episodes.len(), &|index| {
+            task.cost(episodes[index], candidate)
         })?;
         let cost = mean_or_zero(&costs);
-        // At once, so that whoever is killed leaves whole lines.
+        // A single write leaves whole lines if the process is killed.
         self.file.write_all(format!("{cost:?}\n").as_bytes())?;
         Ok(cost)
     }
 
-    /// Searches until all generations are done, or until Ctrl-C: then the generation under way is finished first. `command` makes
-    /// the same artifact again, but for the seed and the generations.
-    ///
-    /// # Errors
-    /// If files cannot be written, or a lesson breaks off.
-    pub fn run<T: Task>(self, task: &T, command: &str) -> anyhow::Result<()> {
+    /// Runs all generations, or stops after the current one on Ctrl-C. `command`, with the seed and generations
+    /// appended, becomes the artifact's recipe.
+    pub fn run<T: SearchTask>(self, task: &T, command: &str) -> anyhow::Result<()> {
         let SearchOptions {
             out,
             seed,
             generations,
             jobs,
         } = self.options;
-        let replayed = (self.known.len() / TRIED) as u64;
+        let replayed = (self.logged_costs.len() / POPULATION_SIZE) as u64;
         let failed = Cell::new(None);
         let mut trials = self;
         let mut count = 0;
-        let cost = |tried: &DVector<f64>| {
-            let cost = trials.try_out(task, count, tried.as_slice());
+        let cost = |candidate: &DVector<f64>| {
+            let cost = trials.run_trial(task, count, candidate.as_slice());
             count += 1;
             cost.unwrap_or_else(|error| {
                 failed.set(Some(error));
                 f64::NAN
             })
         };
-        let search = CMAESOptions::new(task.first(), T::STEP)
-            .population_size(TRIED)
+        let search = CMAESOptions::new(task.initial_weights(), T::INITIAL_STEP_SIZE)
+            .population_size(POPULATION_SIZE)
             .seed(*seed);
         let mut search = search.build(cost).map_err(|error| anyhow!("{error:?}"))?;
-        let choice = task.choice();
-        let mut events = Events::create(out)?;
+        let validation_set = task.validation_set();
+        let mut events = EventWriter::create(out)?;
         let mut bar = ProgressReporter::new(*generations, "generations");
         InterruptFlag::install();
         let mut best = f64::INFINITY;
@@ -190,38 +189,38 @@ impl<'o> Search<'o> {
             if crate::is_interrupted() {
                 break;
             }
-            let ended = search.next();
+            let termination = search.next();
             if let Some(error) = failed.take() {
                 return Err(error);
             }
-            if let Some(tried) = search.current_best_individual() {
-                events.scalar(generation, "lessons/best_cost", tried.value)?;
+            if let Some(candidate) = search.current_best_individual() {
+                events.scalar(generation, "lessons/best_cost", candidate.value)?;
             }
-            if generation.is_multiple_of(EVERY) || ended.is_some() {
-                let found = search.mean().iter().zip(task.first());
-                let weights = found.map(|(found, first)| first + T::TRUST * (found - first));
+            if generation.is_multiple_of(VALIDATION_INTERVAL) || termination.is_some() {
+                let mean = search.mean().iter().zip(task.initial_weights());
+                let weights = mean.map(|(mean, initial)| initial + T::SHRINKAGE * (mean - initial));
                 let weights: Vec<f64> = weights.collect();
-                let cost_of = |index: usize| task.cost(&choice[index], &weights);
-                let costs = in_parallel(*jobs, choice.len(), &cost_of)?;
+                let cost_of = |index: usize| task.cost(&validation_set[index], &weights);
+                let costs = in_parallel(*jobs, validation_set.len(), &cost_of)?;
                 let cost = mean_or_zero(&costs);
                 events.scalar(generation, "choice/cost", cost)?;
-                bar.set_message(format!("(cost {cost:.4} relative to {})", T::HEURISTIC));
+                bar.set_message(format!("(cost {cost:.4} relative to {})", T::BASELINE));
                 if cost < best {
                     best = cost;
                     let recipe = format!("{command} --seed {seed} --generations {generation}");
                     unwritten = Some(task.artifact(&weights, recipe, &costs));
                 }
             }
-            // What is only gone through again must not take the place of what came later.
+            // A replayed generation must not overwrite the weights of a later one.
             let is_new = generation >= replayed.min(*generations);
             if let Some(artifact) = unwritten.take_if(|_| is_new) {
-                let path = out.join(format!("weights-{seed}.{}", T::ENDING));
+                let path = out.join(format!("weights-{seed}.{}", T::EXTENSION));
                 output::write(&path, |file| file.write_all(&artifact))?;
             }
             bar.set_done(generation);
-            if let Some(ended) = ended {
+            if let Some(termination) = termination {
                 drop(bar);
-                writeln!(std::io::stdout(), "ended early: {:?}", ended.reasons)?;
+                writeln!(std::io::stdout(), "ended early: {:?}", termination.reasons)?;
                 break;
             }
         }
@@ -233,32 +232,32 @@ impl<'o> Search<'o> {
 mod tests {
     use super::*;
 
-    /// Best at (1, -2), and every lesson is harder or easier by itself.
-    struct Known(Vec<f64>);
+    /// The optimum is at (1, -2), and each episode scales the cost by its own factor.
+    struct QuadraticTask(Vec<f64>);
 
-    impl Task for Known {
-        type Lesson = f64;
-        const HEURISTIC: &str = "none";
-        const STEP: f64 = 0.5;
-        const TRUST: f64 = 1.0;
-        const PARTS: usize = 2;
-        const ENDING: &str = "txt";
+    impl SearchTask for QuadraticTask {
+        type Episode = f64;
+        const BASELINE: &str = "none";
+        const INITIAL_STEP_SIZE: f64 = 0.5;
+        const SHRINKAGE: f64 = 1.0;
+        const MINIBATCHES: usize = 2;
+        const EXTENSION: &str = "txt";
 
-        fn first(&self) -> Vec<f64> {
+        fn initial_weights(&self) -> Vec<f64> {
             vec![0.0; 2]
         }
 
-        fn lessons(&self) -> &[f64] {
+        fn training_set(&self) -> &[f64] {
             &self.0
         }
 
-        fn choice(&self) -> &[f64] {
+        fn validation_set(&self) -> &[f64] {
             &self.0[..1]
         }
 
-        fn cost(&self, lesson: &f64, weights: &[f64]) -> anyhow::Result<f64> {
-            let off = (weights[0] - 1.0).powi(2) + (weights[1] + 2.0).powi(2);
-            Ok((1.0 + off) * lesson)
+        fn cost(&self, episode: &f64, weights: &[f64]) -> anyhow::Result<f64> {
+            let error = (weights[0] - 1.0).powi(2) + (weights[1] + 2.0).powi(2);
+            Ok((1.0 + error) * episode)
         }
 
         fn artifact(&self, weights: &[f64], recipe: String, _costs: &[f64]) -> Vec<u8> {
@@ -266,7 +265,7 @@ mod tests {
         }
     }
 
-    fn found(out: &std::path::Path, generations: &[u64], jobs: usize) -> String {
+    fn run_search(out: &std::path::Path, generations: &[u64], jobs: usize) -> String {
         for generations in generations {
             let options = SearchOptions {
                 out: out.to_owned(),
@@ -274,24 +273,24 @@ mod tests {
                 generations: *generations,
                 jobs,
             };
-            let search = Search::open(&options, "known").expect("a folder");
+            let search = WeightSearch::open(&options, "known").expect("a folder");
             search
-                .run(&Known(vec![1.0, 2.0, 1.5, 0.5]), "search")
-                .expect("it costs something");
+                .run(&QuadraticTask(vec![1.0, 2.0, 1.5, 0.5]), "search")
+                .expect("the search succeeds");
         }
-        std::fs::read_to_string(out.join("weights-3.txt")).expect("it found some")
+        std::fs::read_to_string(out.join("weights-3.txt")).expect("the weights were written")
     }
 
     #[test]
-    fn a_known_optimum_is_found_also_in_parts_and_on_any_number_of_threads() {
-        let folders = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
-        let whole = found(folders[0].path(), &[40], 2);
-        assert_eq!(whole, found(folders[1].path(), &[5, 20, 40], 1));
-        let weights = whole.lines().next().unwrap_or_default().split(' ');
+    fn search_finds_the_same_optimum_when_resumed_and_on_any_number_of_threads() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let uninterrupted = run_search(dirs[0].path(), &[40], 2);
+        assert_eq!(uninterrupted, run_search(dirs[1].path(), &[5, 20, 40], 1));
+        let weights = uninterrupted.lines().next().unwrap_or_default().split(' ');
         let weights: Vec<f64> = weights
             .map(|text| text.parse().expect("a number"))
             .collect();
-        let off = (weights[0] - 1.0).abs().max((weights[1] + 2.0).abs());
-        assert!(off < 0.05, "{whole}");
+        let error = (weights[0] - 1.0).abs().max((weights[1] + 2.0).abs());
+        assert!(error < 0.05, "{uninterrupted}");
     }
 }

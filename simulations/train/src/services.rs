@@ -1,4 +1,4 @@
-//! Services: weights for each one of a cluster from its own requests, and the table of all scalers on the recorded series.
+//! Fine-tunes the autoscaler on each service's request history, and compares all autoscalers on recorded series.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -18,9 +18,9 @@ use berth_sim::statistics::mean_or_zero;
 use berth_state::State;
 use berth_types::ServiceName;
 
-use crate::workloads::traces;
+use crate::workloads::require_traces_dir;
 
-/// Below `requests` of the traces. Every other one, from the first, is trained on.
+/// Request series in `BERTH_TRACES/requests`. Those at even indices are the training set.
 pub const SERIES: [&str; 16] = [
     "azure-functions-2019/azfn-01f168",
     "azure-functions-2019/azfn-12f4b1",
@@ -39,16 +39,13 @@ pub const SERIES: [&str; 16] = [
     "nasa-1995/nasa-1995",
     "servegen-2025/servegen-m-mid",
 ];
-/// Services with weights of their own: more would not fit an artifact.
-const MOST_SERVICES: usize = 64;
+/// An artifact has room for the weights of this many services.
+const MAX_SERVICES: usize = 64;
 
-/// The first two weeks of one of [`SERIES`], as `berth-sim scale` takes it by default.
-///
-/// # Errors
-/// If it is not there.
-pub fn recorded(name: &str) -> anyhow::Result<LoadTrace> {
+/// Loads the first two weeks of one of [`SERIES`], with the defaults of `berth-sim scale`.
+pub fn load_series(name: &str) -> anyhow::Result<LoadTrace> {
     let series = requests::load(
-        &traces()?.join(format!("requests/{name}.csv.gz")),
+        &require_traces_dir()?.join(format!("requests/{name}.csv.gz")),
         None,
         60.0,
     )?;
@@ -57,15 +54,16 @@ pub fn recorded(name: &str) -> anyhow::Result<LoadTrace> {
     Ok(LoadTrace::for_replicas(ticks, 8.0, 120.0, 0.01))
 }
 
-/// As a leader has counted and measured it.
-fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<LoadTrace> {
+/// Returns a service's load as the leader measured it, or `None` if the service does not autoscale or lacks
+/// measurements.
+fn measured_load(state: &State, name: &ServiceName, seed: u64) -> Option<LoadTrace> {
     let (job, service) = state.service_versions(name).pop()?;
     let spec = job
         .spec
         .service
         .as_ref()
         .filter(|spec| spec.min_replicas < spec.max_replicas)?;
-    let terms = ScalingParams {
+    let params = ScalingParams {
         min_replicas: spec.min_replicas,
         max_replicas: spec.max_replicas,
         miss_budget: spec.error_budget(),
@@ -79,40 +77,37 @@ fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<LoadTrace> {
         .collect();
     Some(LoadTrace::new(
         spread_over_ticks(&counts, 60.0, seed),
-        terms,
+        params,
     ))
 }
 
-/// What each service of a cluster has learned that has enough of a history, by `USER/NAME`.
-///
-/// # Errors
-/// If a thread breaks off.
+/// Fine-tunes a network for each service that has enough history. The keys are `USER/NAME`.
 pub fn train(
     state: &State,
-    present: &ModelArtifact,
+    current: &ModelArtifact,
     seed: u64,
     threads: usize,
 ) -> anyhow::Result<BTreeMap<String, FineTunedNetwork>> {
     let names: Vec<_> = state.services.keys().collect();
-    let trained = in_parallel(threads, names.len(), &|at| {
-        let before = present
+    let trained = in_parallel(threads, names.len(), &|index| {
+        let previous = current
             .scalers
-            .get(&names[at].to_string())
-            .and_then(|own| ScalerNetwork::from_weights(own));
-        let load = load_of(state, names[at], seed);
+            .get(&names[index].to_string())
+            .and_then(|weights| ScalerNetwork::from_weights(weights));
+        let load = measured_load(state, names[index], seed);
         let shipped = ScalerNetwork::shipped();
-        let weights = (before.as_ref(), &shipped);
+        let weights = (previous.as_ref(), &shipped);
         Ok(load.and_then(|load| training::fine_tune(&load, weights, 0..load.requests.len(), seed)))
     })?;
     let trained = names.into_iter().zip(trained);
     Ok(trained
-        .filter_map(|(name, own)| Some((name.to_string(), own?)))
-        .take(MOST_SERVICES)
+        .filter_map(|(name, tuned)| Some((name.to_string(), tuned?)))
+        .take(MAX_SERVICES)
         .collect())
 }
 
-/// Gives an artifact the weights that have won, and tells of all.
-pub fn adopt(
+/// Stores the improved networks in `artifact`, and returns a summary for each service.
+pub fn apply_improvements(
     artifact: &mut ModelArtifact,
     trained: &BTreeMap<String, FineTunedNetwork>,
 ) -> Vec<String> {
@@ -121,64 +116,66 @@ pub fn adopt(
             .scalers
             .retain(|name, _| trained.contains_key(name));
     }
-    let told = trained.iter().map(|(name, own)| {
-        if own.is_improvement() {
-            artifact.scalers.insert(name.clone(), own.network.0.to_vec());
+    let summaries = trained.iter().map(|(name, tuned)| {
+        if tuned.is_improvement() {
+            artifact.scalers.insert(name.clone(), tuned.network.0.to_vec());
         }
-        let verdict = if own.is_improvement() { "takes" } else { "rejects" };
-        format!("service {name} {verdict} new weights, under which its newest requests cost {:.3} times as much", own.cost_ratio)
+        let verdict = if tuned.is_improvement() { "takes" } else { "rejects" };
+        format!("service {name} {verdict} new weights, under which its newest requests cost {:.3} times as much", tuned.cost_ratio)
     });
-    told.collect()
+    summaries.collect()
 }
 
-/// Prints each scaler beside the better of HPA and KPA, as geometric means.
-///
-/// # Errors
-/// If a file is not there or not sound.
+/// Prints each autoscaler's results relative to the better of HPA and KPA, as geometric means.
 pub fn evaluate(_: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
     let shipped = ScalerNetwork::shipped();
-    let all = in_parallel(threads, SERIES.len(), &|at| {
-        let load = recorded(SERIES[at])?;
+    let by_series = in_parallel(threads, SERIES.len(), &|index| {
+        let load = load_series(SERIES[index])?;
         Ok(SCALERS
             .iter()
             .filter_map(|(name, _)| Some((*name, evaluate_scaler(name, &load, &shipped, 0)?)))
             .collect::<BTreeMap<_, _>>())
     })?;
-    let better = |of: &BTreeMap<&str, ScalingOutcome>, names: &[&str]| {
-        let kept = names
+    let best_of = |outcomes: &BTreeMap<&str, ScalingOutcome>, names: &[&str]| {
+        let cheapest = names
             .iter()
-            .map(|name| of[name])
-            .min_by(|one, other| one.replica_hours.total_cmp(&other.replica_hours));
-        kept.unwrap_or_default()
+            .map(|name| outcomes[name])
+            .min_by(|outcome, other| outcome.replica_hours.total_cmp(&other.replica_hours));
+        cheapest.unwrap_or_default()
     };
     for (title, first, step) in [
         ("series that the weights were not trained on", 1, 2),
         ("all series", 0, 1),
     ] {
-        let some: Vec<_> = all.iter().skip(first).step_by(step).collect();
+        let subset: Vec<_> = by_series.iter().skip(first).step_by(step).collect();
         writeln!(
             out,
             "{} {title}:\n\n| scaler | replica-hours vs default HPA/KPA | vs tuned | starts vs tuned | series with at most 1.5 % \
              missed |\n| --- | --- | --- | --- | --- |",
-            some.len()
+            subset.len()
         )?;
         for (name, _) in SCALERS {
-            let ratio = |others: &[&str], figure: fn(ScalingOutcome) -> f64| {
+            let ratio = |baselines: &[&str], metric: fn(ScalingOutcome) -> f64| {
                 mean_or_zero(
-                    &some
+                    &subset
                         .iter()
-                        .map(|of| (figure(of[name]) / figure(better(of, others))).ln())
+                        .map(|outcomes| {
+                            (metric(outcomes[name]) / metric(best_of(outcomes, baselines))).ln()
+                        })
                         .collect::<Vec<_>>(),
                 )
                 .exp()
             };
-            let hours = |one: ScalingOutcome| one.replica_hours;
+            let hours = |outcome: ScalingOutcome| outcome.replica_hours;
             let tuned = ["hpa-tuned", "kpa-tuned"];
-            let kept = some.iter().filter(|of| of[name].miss_rate <= 0.015).count();
-            let starts = ratio(&tuned, |one| one.starts as f64 + 1.0);
+            let within_budget = subset
+                .iter()
+                .filter(|outcomes| outcomes[name].miss_rate <= 0.015)
+                .count();
+            let starts = ratio(&tuned, |outcome| outcome.starts as f64 + 1.0);
             writeln!(
                 out,
-                "| `{name}` | {:.3} | {:.3} | {starts:.2} | {kept} |",
+                "| `{name}` | {:.3} | {:.3} | {starts:.2} | {within_budget} |",
                 ratio(&["hpa", "kpa"], hours),
                 ratio(&tuned, hours)
             )?;

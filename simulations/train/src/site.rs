@@ -1,7 +1,9 @@
-//! `berth-train site`: weights for one cluster, from its own history. Needs no libtorch.
+//! `berth-train site`: trains weights for one cluster on its own history. Needs no libtorch.
 //!
-//! Training begins at the present weights and sees the older three quarters of the jobs. The newest quarter is for the test alone.
+//! Training starts from the current weights, and uses the older three quarters of the jobs. The newest quarter is the
+//! test set.
 
+pub mod comparison;
 mod sizing;
 mod windows;
 
@@ -28,25 +30,25 @@ use berth_world::workload_sim::{self, SimSettings, TraceJob};
 use clap::Args;
 
 use crate::agent::{AgentOptions, TrainingRun};
-use crate::comparison::Comparison;
 use crate::evaluate::read_file;
-use crate::recorded::{DAY_MS, faster, shaken, with_jobs};
-use crate::rollout::{Times, rollout};
+use crate::rollout::{rollout, run_learned};
 use crate::search::SearchOptions;
 use crate::services;
+use crate::site::comparison::PolicyComparison;
+use crate::workloads::recorded::{DAY_MS, jitter_arrivals, scale_arrival_rate, with_jobs};
 use windows::HistoryWindows;
 
-/// Fewer jobs tell nothing, and of more only the newest count.
-pub const JOBS: (usize, usize) = (40, 24_000);
-/// Draws of the test.
-const DRAWS: usize = 3;
-/// Where jobs wait for less than this share of their time, and all GPUs are alike, no agent can win anything.
-const LEAST_WAITING: f64 = 0.01;
+/// A shorter history gives no meaningful result.
+const MIN_JOBS: usize = 40;
+/// Only the newest jobs of a longer history are used.
+const MAX_JOBS: usize = 24_000;
+/// The number of jittered replays in the test.
+const TEST_DRAWS: usize = 3;
+/// If jobs wait for less than this fraction of their time, and all GPUs are alike, an agent has nothing to gain.
+const MIN_WAIT_SHARE: f64 = 0.01;
 
-/// What to train on, and what to beat.
 #[derive(Clone, Debug, Args)]
 pub struct SiteOptions {
-    /// The history.
     #[command(flatten)]
     pub workload: WorkloadOptions,
     /// Directory for the candidate weights, the comparison and checkpoints. Training resumes from its contents.
@@ -73,51 +75,40 @@ pub struct SiteOptions {
     pub agent: AgentOptions,
 }
 
-/// A cluster with its history.
+/// Trains and tests candidates on one cluster's history.
 #[derive(Clone, Debug)]
-pub struct Site {
-    /// All of it.
-    pub setting: SimSettings,
-    /// The weights to begin with.
-    pub present: ModelArtifact,
-    /// What decides now, unless that is the learned policy with these weights.
-    pub other: Option<String>,
+pub struct SiteTrainer {
+    /// The cluster and its whole history.
+    pub settings: SimSettings,
+    /// The weights that training starts from.
+    pub current: ModelArtifact,
+    /// The name of the policy in use, or `None` if that is the learned policy with the `current` weights.
+    pub baseline_policy: Option<String>,
     /// How the agent is trained. The objective also applies to the sizing network and the test.
     pub agent: AgentOptions,
 }
 
-/// Runs it under the learned policy.
-///
-/// # Errors
-/// If the run breaks off.
-pub fn under(artifact: &ModelArtifact, setting: &SimSettings) -> anyhow::Result<Times> {
-    rollout(
-        setting,
-        &mut LearnedPolicy::from_artifact(artifact, FamilyPriors::default()),
-    )
-}
-
-/// Nodes may have gone since a job ran, or its queue's limit may be lower.
-fn that_run_today(setting: &SimSettings) -> anyhow::Result<Vec<TraceJob>> {
+/// Returns the jobs that can still run. Since a job ran, nodes may have been removed or its queue's limit lowered.
+fn runnable_jobs(settings: &SimSettings) -> anyhow::Result<Vec<TraceJob>> {
     let fits = |job: &&TraceJob| {
-        let queues = &setting.cluster.queues;
-        let rules = queues.get(&job.spec.queue).or(queues.get(DEFAULT_QUEUE));
-        rules.is_none_or(|rules| job.spec.min_milligpu() <= rules.limit_milligpu)
+        let queues = &settings.cluster.queues;
+        let limits = queues.get(&job.spec.queue).or(queues.get(DEFAULT_QUEUE));
+        limits.is_none_or(|limits| job.spec.min_milligpu() <= limits.limit_milligpu)
     };
-    let mut jobs: Vec<_> = setting.trace.jobs.iter().filter(fits).cloned().collect();
+    let mut jobs: Vec<_> = settings.trace.jobs.iter().filter(fits).cloned().collect();
     let outcome = workload_sim::run(
-        &with_jobs(setting, jobs.clone()),
+        &with_jobs(settings, jobs.clone()),
         &mut *policy_by_name("fifo:backfill=greedy")?,
         &mut workload_sim::ignore_progress,
     )?;
-    let waits: BTreeSet<_> = outcome
+    let unfinished: BTreeSet<_> = outcome
         .jobs
         .iter()
         .filter(|job| job.end_ms.is_none())
         .map(|job| &job.key)
         .collect();
-    jobs.retain(|job| !waits.contains(&job.key));
-    match setting.trace.jobs.len() - jobs.len() {
+    jobs.retain(|job| !unfinished.contains(&job.key));
+    match settings.trace.jobs.len() - jobs.len() {
         0 => {}
         count => writeln!(
             std::io::stderr(),
@@ -127,7 +118,7 @@ fn that_run_today(setting: &SimSettings) -> anyhow::Result<Vec<TraceJob>> {
     Ok(jobs)
 }
 
-impl Site {
+impl SiteTrainer {
     fn open(options: &SiteOptions) -> anyhow::Result<Self> {
         let workload = PreparedWorkload::open(&options.workload, "learned")?;
         for note in &workload.notes {
@@ -135,51 +126,46 @@ impl Site {
         }
         policy_by_name(&options.policy)?;
         let is_learned = guard::fallback_for(&options.policy).is_some();
-        let other = (!is_learned).then(|| options.policy.clone());
+        let baseline_policy = (!is_learned).then(|| options.policy.clone());
         let mut site = Self {
-            setting: workload.config,
-            present: shipped(),
-            other,
+            settings: workload.config,
+            current: shipped(),
+            baseline_policy,
             agent: options.agent.clone(),
         };
         if options.workload.format()? == TraceFormat::Berth {
             let state =
-                load::berth::apply_observed_behaviour(&options.workload.trace, &mut site.setting)?;
+                load::berth::apply_observed_behaviour(&options.workload.trace, &mut site.settings)?;
             let rollout = &state.rollout;
-            site.present = present_of(&state);
-            site.other = (rollout.stage.mode != PolicyMode::Live).then(|| {
+            site.current = current_artifact(&state);
+            site.baseline_policy = (rollout.stage.mode != PolicyMode::Live).then(|| {
                 guard::fallback_for(&options.policy).unwrap_or_else(|| options.policy.clone())
             });
         }
-        let jobs = &site.setting.trace.jobs;
-        let (least, most) = JOBS;
+        let jobs = &site.settings.trace.jobs;
         let newest = with_jobs(
-            &site.setting,
-            jobs[jobs.len().saturating_sub(most)..].to_vec(),
+            &site.settings,
+            jobs[jobs.len().saturating_sub(MAX_JOBS)..].to_vec(),
         );
-        let jobs = that_run_today(&newest)?;
+        let jobs = runnable_jobs(&newest)?;
         ensure!(
-            jobs.len() >= least,
-            "{} jobs have finished, and training needs {least}; hint: try again when more have",
+            jobs.len() >= MIN_JOBS,
+            "{} jobs have finished, and training needs {MIN_JOBS}; hint: try again when more have",
             jobs.len()
         );
-        site.setting = with_jobs(&site.setting, jobs);
+        site.settings = with_jobs(&site.settings, jobs);
         Ok(site)
     }
 
-    /// Index of the first job of the test.
-    fn first_tested(&self) -> usize {
-        self.setting.trace.jobs.len() * 3 / 4
+    fn first_test_index(&self) -> usize {
+        self.settings.trace.jobs.len() * 3 / 4
     }
 
     /// Returns a candidate. Networks that the history cannot improve stay as they are.
-    ///
-    /// # Errors
-    /// If files cannot be written, or a run breaks off.
     pub fn train(&self, options: &SearchOptions) -> anyhow::Result<ModelArtifact> {
         let older = with_jobs(
-            &self.setting,
-            self.setting.trace.jobs[..self.first_tested()].to_vec(),
+            &self.settings,
+            self.settings.trace.jobs[..self.first_test_index()].to_vec(),
         );
         let SearchOptions {
             seed, generations, ..
@@ -188,7 +174,7 @@ impl Site {
             "berth-train site --seed {seed} --generations {generations} {}",
             self.agent.arguments(Some(generations))
         );
-        let mut candidate = self.present.clone();
+        let mut candidate = self.current.clone();
         candidate.retired.clear();
         if let Some(reason) = self.reason_to_keep_agent(&older)? {
             writeln!(
@@ -198,7 +184,7 @@ impl Site {
         } else {
             let run = TrainingRun {
                 source: &HistoryWindows::new(&older),
-                start: &self.present,
+                start: &self.current,
                 parameters: self.agent.hyperparameters(Some(generations)),
                 config: self.agent.lean_config(),
                 seed,
@@ -220,7 +206,7 @@ impl Site {
     fn reason_to_keep_agent(&self, history: &SimSettings) -> anyhow::Result<Option<String>> {
         let busiest = with_jobs(
             history,
-            faster(history.trace.jobs.clone(), windows::MAX_LOAD),
+            scale_arrival_rate(history.trace.jobs.clone(), windows::MAX_LOAD),
         );
         let episode = match Episode::new(&busiest) {
             Ok(episode) => episode,
@@ -237,8 +223,8 @@ impl Site {
         }
         let gpus = history.cluster.all_nodes().flat_map(|node| &node.gpus);
         if BTreeSet::from_iter(gpus.map(|gpu| &gpu.model)).len() == 1 {
-            let times = under(&self.present, &busiest)?;
-            if mean_or_zero(&times.wait_s) < LEAST_WAITING * times.mean_s() {
+            let times = run_learned(&self.current, &busiest)?;
+            if mean_or_zero(&times.wait_s) < MIN_WAIT_SHARE * times.mean_s() {
                 return Ok(Some(
                     "hardly any job waits, and all GPUs are alike".to_owned(),
                 ));
@@ -248,10 +234,10 @@ impl Site {
     }
 
     fn current_policy(&self) -> anyhow::Result<Box<dyn Policy>> {
-        Ok(match &self.other {
+        Ok(match &self.baseline_policy {
             Some(name) => policy_by_name(name)?,
             None => Box::new(LearnedPolicy::from_artifact(
-                &self.present,
+                &self.current,
                 FamilyPriors::default(),
             )),
         })
@@ -265,7 +251,7 @@ impl Site {
     ) -> anyhow::Result<(ReplayFidelity, WeekReplay)> {
         let replay = |mut policy: Box<dyn Policy>| {
             workload_sim::run(
-                &self.setting,
+                &self.settings,
                 &mut *policy,
                 &mut workload_sim::ignore_progress,
             )
@@ -273,12 +259,12 @@ impl Site {
         let current = replay(self.current_policy()?)?;
         let fifo = replay(policy_by_name("fifo")?)?;
         let week_ms = self
-            .setting
+            .settings
             .trace
             .jobs
             .last()
             .map_or(0, |job| job.submit_ms.saturating_sub(7 * DAY_MS));
-        let all = recorded.compare(&current, 0);
+        let fidelity = recorded.compare(&current, 0);
         let week = recorded.compare(&current, week_ms);
         let ms = |seconds: f64| (1000.0 * seconds).round() as u64;
         let replay = WeekReplay {
@@ -288,33 +274,34 @@ impl Site {
             replayed_ms: ms(week.simulated_s),
             fifo_ms: ms(recorded.compare(&fifo, week_ms).simulated_s),
         };
-        Ok((all, replay))
+        Ok((fidelity, replay))
     }
 
-    /// The quarter before the newest runs, too, so that the cluster is as full as it was.
-    ///
-    /// # Errors
-    /// If a run breaks off.
-    pub fn test(&self, candidate: &ModelArtifact, threads: usize) -> anyhow::Result<Comparison> {
-        let jobs = &self.setting.trace.jobs;
-        let newer = with_jobs(&self.setting, jobs[jobs.len() / 2..].to_vec());
-        let runs = in_parallel(threads, DRAWS, &|draw| {
-            let setting = shaken(&newer, 100 + draw as u64);
+    /// Compares `candidate` with the current policy on the newest quarter of the jobs. The quarter before it runs as
+    /// warm-up, so that the cluster is as full as it was.
+    pub fn test(
+        &self,
+        candidate: &ModelArtifact,
+        threads: usize,
+    ) -> anyhow::Result<PolicyComparison> {
+        let jobs = &self.settings.trace.jobs;
+        let newer = with_jobs(&self.settings, jobs[jobs.len() / 2..].to_vec());
+        let runs = in_parallel(threads, TEST_DRAWS, &|draw| {
+            let settings = jitter_arrivals(&newer, 100 + draw as u64);
             Ok([
-                rollout(&setting, &mut *self.current_policy()?)?,
-                under(candidate, &setting)?,
+                rollout(&settings, &mut *self.current_policy()?)?,
+                run_learned(candidate, &settings)?,
             ])
         })?;
-        Ok(Comparison::of(
+        Ok(PolicyComparison::from_runs(
             &runs,
-            self.first_tested() - jobs.len() / 2,
+            self.first_test_index() - jobs.len() / 2,
             self.agent.objective.into(),
         ))
     }
 }
 
-/// A candidate, and its test.
-struct Found {
+struct TestedCandidate {
     candidate: ModelArtifact,
     wins: bool,
     summary: String,
@@ -322,15 +309,18 @@ struct Found {
     replay: Option<WeekReplay>,
 }
 
-fn present_of(state: &State) -> ModelArtifact {
+fn current_artifact(state: &State) -> ModelArtifact {
     let loaded = state.rollout.artifact(&state.rollout.stage.artifact);
     loaded
         .and_then(|loaded| ModelArtifact::from_bytes(&loaded.file).ok())
         .unwrap_or_else(shipped)
 }
 
-fn for_jobs(options: &SiteOptions, given: Option<ModelArtifact>) -> anyhow::Result<Found> {
-    let site = Site::open(options)?;
+fn train_and_test_jobs(
+    options: &SiteOptions,
+    given: Option<ModelArtifact>,
+) -> anyhow::Result<TestedCandidate> {
+    let site = SiteTrainer::open(options)?;
     let SiteOptions {
         out,
         seed,
@@ -339,9 +329,12 @@ fn for_jobs(options: &SiteOptions, given: Option<ModelArtifact>) -> anyhow::Resu
         ..
     } = options.clone();
     if given.is_none() {
-        let all = site.setting.trace.jobs.len();
-        let older = site.first_tested();
-        writeln!(std::io::stderr(), "note: training on {older} of {all} jobs")?;
+        let total = site.settings.trace.jobs.len();
+        let older = site.first_test_index();
+        writeln!(
+            std::io::stderr(),
+            "note: training on {older} of {total} jobs"
+        )?;
     }
     let search = SearchOptions {
         out,
@@ -351,101 +344,98 @@ fn for_jobs(options: &SiteOptions, given: Option<ModelArtifact>) -> anyhow::Resu
     };
     let candidate = given.map_or_else(|| site.train(&search), Ok)?;
     let comparison = site.test(&candidate, jobs)?;
-    let present = match &site.other {
-        Some(other) => other.clone(),
-        None if site.present == shipped() => "the shipped weights".to_owned(),
-        None => format!("the weights {}", site.present.card.version),
+    let current = match &site.baseline_policy {
+        Some(name) => name.clone(),
+        None if site.current == shipped() => "the shipped weights".to_owned(),
+        None => format!("the weights {}", site.current.card.version),
     };
-    let mut found = Found {
+    let mut tested = TestedCandidate {
         candidate,
-        wins: comparison.objection().is_none(),
-        summary: comparison.summary(&present),
+        wins: comparison.rejection_reason().is_none(),
+        summary: comparison.summary(&current),
         table: comparison.table(),
         replay: None,
     };
     if options.workload.format()? == TraceFormat::Berth && options.workload.load == 1.0 {
-        let (all, week) =
+        let (fidelity, week) =
             site.check_replay(&RecordedCompletions::read(&options.workload.trace)?)?;
         let [fifo_s, recorded_s] = [week.fifo_ms, week.recorded_ms].map(|ms| ms as f64 / 1000.0);
-        found.table += &format!(
-            "\nreplay of the history, {all}\n\nlast week, simulated under fifo: mean completion time {fifo_s:.1} s, against \
+        tested.table += &format!(
+            "\nreplay of the history, {fidelity}\n\nlast week, simulated under fifo: mean completion time {fifo_s:.1} s, against \
              {recorded_s:.1} s recorded; the replay of that week under the current policy is off by {:+.0} %\n",
             100.0 * week.error()
         );
-        found.replay = Some(week);
-        if !all.is_close() && std::mem::take(&mut found.wins) {
-            found.summary = format!(
-                "it wins only in a simulation that is too far from what happened: replay of the history, {all}"
+        tested.replay = Some(week);
+        if !fidelity.is_close() && std::mem::take(&mut tested.wins) {
+            tested.summary = format!(
+                "it wins only in a simulation that is too far from what happened: replay of the history, {fidelity}"
             );
         }
     }
-    Ok(found)
+    Ok(tested)
 }
 
 /// Trains, tests, prints the comparison and writes the candidate.
-///
-/// # Errors
-/// If a file is not sound or cannot be written, the history is too short, or a run breaks off.
 pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     let given = options
         .candidate
         .as_deref()
         .map(|file| read_file(file, ModelArtifact::from_bytes))
         .transpose()?;
-    // Whatever stops this run, nobody must take an earlier result for its own.
+    // If this run fails, an earlier result must not be mistaken for its result.
     let _ = std::fs::remove_file(options.out.join(TrainingResult::FILE));
     let out = &options.out;
     std::fs::create_dir_all(out)
         .map_err(|error| anyhow::anyhow!("cannot create {}: {error}", out.display()))?;
     let backup = (given.is_none() && options.workload.format()? == TraceFormat::Berth)
         .then(|| load::berth::read_state(&options.workload.trace));
-    let (present, trained) = match backup.transpose()? {
+    let (current, trained) = match backup.transpose()? {
         Some(state) => {
-            let present = present_of(&state);
-            let trained = services::train(&state, &present, options.seed, options.jobs)?;
-            (present, trained)
+            let current = current_artifact(&state);
+            let trained = services::train(&state, &current, options.seed, options.jobs)?;
+            (current, trained)
         }
         None => (shipped(), BTreeMap::new()),
     };
-    let has_won = trained.values().any(FineTunedNetwork::is_improvement);
-    let mut found = match for_jobs(options, given.clone()) {
-        Ok(found) if found.wins || !has_won => found,
+    let service_improved = trained.values().any(FineTunedNetwork::is_improvement);
+    let mut tested = match train_and_test_jobs(options, given.clone()) {
+        Ok(tested) if tested.wins || !service_improved => tested,
         Err(error) if trained.is_empty() || error.is::<RunInterrupted>() => return Err(error),
-        // Jobs go on as they did.
-        other => Found {
-            candidate: present,
-            wins: has_won,
+        // Only the services' weights can change.
+        result => TestedCandidate {
+            candidate: current,
+            wins: service_improved,
             summary: format!(
                 "the weights for jobs are unchanged ({})",
-                other
+                result
                     .as_ref()
-                    .map_or_else(ToString::to_string, |found| found.summary.clone())
+                    .map_or_else(ToString::to_string, |tested| tested.summary.clone())
             ),
             table: String::new(),
-            replay: other.as_ref().ok().and_then(|found| found.replay),
+            replay: result.as_ref().ok().and_then(|tested| tested.replay),
         },
     };
-    let told = services::adopt(&mut found.candidate, &trained);
-    let Found {
+    let service_summaries = services::apply_improvements(&mut tested.candidate, &trained);
+    let TestedCandidate {
         mut candidate,
         wins,
         summary,
         table,
         replay,
-    } = found;
-    let summary = [told, vec![summary]].concat().join("; ");
+    } = tested;
+    let summary = [service_summaries, vec![summary]].concat().join("; ");
     if given.is_none() {
         candidate.card.results = format!("{summary}\n\n{table}");
-        // A cluster takes each version with one card only.
+        // A cluster accepts only one model card for each version, so the version includes the card's hash.
         let card = &candidate.card;
-        let tested = card
+        let card_hash = card
             .recipe
             .bytes()
             .chain(card.results.bytes())
             .fold(0u16, |sum, byte| {
                 sum.wrapping_mul(31).wrapping_add(byte.into())
             });
-        candidate.card.version = format!("site-{}-{tested:04x}", &candidate.weights_hash()[..8]);
+        candidate.card.version = format!("site-{}-{card_hash:04x}", &candidate.weights_hash()[..8]);
     }
     let training = TrainingResult {
         version: candidate.card.version.clone(),
@@ -453,10 +443,10 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         summary,
         replay,
     };
-    write(out, &candidate, &training, &table)
+    write_result(out, &candidate, &training, &table)
 }
 
-fn write(
+fn write_result(
     out: &Path,
     candidate: &ModelArtifact,
     training: &TrainingResult,

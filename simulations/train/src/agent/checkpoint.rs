@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_sound_checkpoint_of_the_same_run_is_restored() {
+    fn only_a_valid_checkpoint_of_the_same_run_is_restored() {
         let trainer = |seed| Trainer::new(Default::default(), Default::default(), seed, None);
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("checkpoint.json");

@@ -9,14 +9,14 @@ use berth_sim::compare::ratio_chart;
 use berth_sim::output::{self, ProgressReporter};
 
 use super::checkpoint::{CurvePoint, RunRecord};
-use crate::events::Events;
+use crate::tensorboard::EventWriter;
 
 /// The longest bar of the curve in the terminal, in characters.
 const CURVE_WIDTH: f64 = 40.0;
 
 /// Progress and speed count only the work of this process, not that before a checkpoint.
 pub(super) struct ProgressLog {
-    events: Events,
+    events: EventWriter,
     bar: ProgressReporter,
     started: Instant,
     iterations: u64,
@@ -30,7 +30,7 @@ impl ProgressLog {
         record: &RunRecord,
     ) -> std::io::Result<Self> {
         Ok(Self {
-            events: Events::create(out)?,
+            events: EventWriter::create(out)?,
             bar: ProgressReporter::new(iterations_left, "iterations"),
             started: Instant::now(),
             iterations: 0,

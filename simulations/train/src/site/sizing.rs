@@ -6,54 +6,56 @@ use berth_sim::runner::{RunInterrupted, in_parallel};
 use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::SimSettings;
 
-use super::under;
 use crate::evaluate::read_file;
-use crate::recorded::{faster, shaken, with_jobs};
-use crate::rollout::Times;
-use crate::search::{Search, SearchOptions, Task};
-use crate::train::{Queues, sizing_weights, with_sizing_weights};
+use crate::rollout::{RunTimes, run_learned};
+use crate::search::{SearchOptions, SearchTask, WeightSearch};
+use crate::sizing::{SizingTask, sizing_weights, with_sizing_weights};
+use crate::workloads::recorded::{jitter_arrivals, scale_arrival_rate, with_jobs};
 
-/// How many times as fast jobs arrive in each replay.
+/// The arrival rate factor of each replay.
 const LOADS: [f64; 4] = [1.0, 1.15, 0.9, 1.05];
 
 struct BaselineReplay {
-    setting: SimSettings,
-    /// Under the weights that the search starts from.
-    times: Times,
+    settings: SimSettings,
+    /// The result under the initial weights.
+    times: RunTimes,
 }
 
-struct SizingTask<'a> {
+struct SiteSizingTask<'a> {
     start: &'a ModelArtifact,
     objective: Objective,
     replays: Vec<BaselineReplay>,
 }
 
-impl Task for SizingTask<'_> {
-    type Lesson = BaselineReplay;
-    const HEURISTIC: &'static str = "the present sizing network";
-    const STEP: f64 = Queues::STEP;
-    const TRUST: f64 = Queues::TRUST;
-    const PARTS: usize = LOADS.len();
-    const ENDING: &'static str = Queues::ENDING;
+impl SearchTask for SiteSizingTask<'_> {
+    type Episode = BaselineReplay;
+    const BASELINE: &'static str = "the present sizing network";
+    const INITIAL_STEP_SIZE: f64 = SizingTask::INITIAL_STEP_SIZE;
+    const SHRINKAGE: f64 = SizingTask::SHRINKAGE;
+    const MINIBATCHES: usize = LOADS.len();
+    const EXTENSION: &'static str = SizingTask::EXTENSION;
 
-    fn first(&self) -> Vec<f64> {
+    fn initial_weights(&self) -> Vec<f64> {
         sizing_weights(self.start)
     }
 
-    fn lessons(&self) -> &[BaselineReplay] {
+    fn training_set(&self) -> &[BaselineReplay] {
         &self.replays
     }
 
-    fn choice(&self) -> &[BaselineReplay] {
+    fn validation_set(&self) -> &[BaselineReplay] {
         &self.replays[..2]
     }
 
     fn cost(&self, baseline: &BaselineReplay, weights: &[f64]) -> anyhow::Result<f64> {
-        let cost = |times: &Times| match self.objective {
+        let cost = |times: &RunTimes| match self.objective {
             Objective::CompletionTime => times.cost(),
             Objective::Slowdown => mean_or_zero(&times.slowdowns(&baseline.times)),
         };
-        let times = under(&with_sizing_weights(self.start, weights), &baseline.setting)?;
+        let times = run_learned(
+            &with_sizing_weights(self.start, weights),
+            &baseline.settings,
+        )?;
         Ok(cost(&times) / cost(&baseline.times))
     }
 
@@ -74,31 +76,31 @@ pub(super) fn train(
     objective: Objective,
     options: &SearchOptions,
 ) -> anyhow::Result<ModelArtifact> {
-    let replays = in_parallel(options.jobs, LOADS.len(), &|turn| {
-        let jobs = faster(history.trace.jobs.clone(), LOADS[turn]);
-        let setting = shaken(&with_jobs(history, jobs), turn as u64);
+    let replays = in_parallel(options.jobs, LOADS.len(), &|index| {
+        let jobs = scale_arrival_rate(history.trace.jobs.clone(), LOADS[index]);
+        let settings = jitter_arrivals(&with_jobs(history, jobs), index as u64);
         Ok(BaselineReplay {
-            times: under(start, &setting)?,
-            setting,
+            times: run_learned(start, &settings)?,
+            settings,
         })
     })?;
-    let kind = format!(
+    let fingerprint = format!(
         "site {objective:?} {} {} {}",
         start.weights_hash(),
         history.trace.jobs.len(),
         replays[0].times.cost()
     );
-    let task = SizingTask {
+    let task = SiteSizingTask {
         start,
         objective,
         replays,
     };
-    Search::open_or_restart(options, &kind)?.run(&task, "berth-train site")?;
+    WeightSearch::open_or_restart(options, &fingerprint)?.run(&task, "berth-train site")?;
     if crate::is_interrupted() {
         return Err(RunInterrupted.into());
     }
     read_file(
-        &options.path("weights", Queues::ENDING),
+        &options.path("weights", SizingTask::EXTENSION),
         ModelArtifact::from_bytes,
     )
 }

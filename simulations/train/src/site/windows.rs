@@ -7,10 +7,10 @@ use berth_scaling::random::ScalingRng;
 use berth_world::workload_sim::{JobTruth, SimSettings};
 
 use crate::agent::EpisodeSource;
-use crate::recorded::{faster, shaken, with_jobs};
+use crate::workloads::recorded::{jitter_arrivals, scale_arrival_rate, with_jobs};
 
 const WINDOW_JOBS: usize = 2_500;
-/// How many times as fast jobs arrive: the agent should hold when the cluster gets fuller or emptier.
+/// The range of arrival rate factors. The agent should still do well when the cluster gets busier or quieter.
 const MIN_LOAD: f64 = 0.85;
 pub(super) const MAX_LOAD: f64 = 1.15;
 const RNG_STREAM: u64 = 18;
@@ -37,9 +37,12 @@ impl EpisodeSource for HistoryWindows {
         for job in &mut jobs {
             job.submit_ms = job.submit_ms.saturating_sub(all[first].submit_ms);
         }
-        let window = with_jobs(history, faster(jobs, rng.log_uniform(MIN_LOAD, MAX_LOAD)));
+        let window = with_jobs(
+            history,
+            scale_arrival_rate(jobs, rng.log_uniform(MIN_LOAD, MAX_LOAD)),
+        );
         // The lean mode may leave out every job of a window.
-        Ok(Episode::new(&shaken(&window, number)).or_else(|_| Episode::new(history))?)
+        Ok(Episode::new(&jitter_arrivals(&window, number)).or_else(|_| Episode::new(history))?)
     }
 
     fn fingerprint(&self) -> String {

@@ -12,10 +12,10 @@ use berth_sim::runner::in_parallel;
 use berth_world::workload_sim::GuaranteeMode;
 use clap::{Args, value_parser};
 
-use super::measure::{RunFigures, measure_checked};
-use super::weeks::Hardware;
-use super::yardstick::{self, FAULTY_WEEKS, POOLED_LOAD, TraceCache, Workload};
-use super::{geometric_mean, head, learned, ratio, without_agent};
+use super::benchmark::{self, BenchmarkWorkload, FAULTY_WEEKS, POOLED_LOAD, TraceCache};
+use super::measure::{RunSummary, measure_checked};
+use super::weeks::HardwareProfile;
+use super::{format_ratio, geometric_mean, learned, without_agent, write_header};
 use crate::evaluate::read_file;
 
 const HIGH_LOAD: f64 = 0.9;
@@ -41,7 +41,7 @@ pub struct AgentSuiteOptions {
     pub only: Vec<String>,
 }
 
-/// What a ratio's two runs are made with.
+/// The two policies that a pair compares.
 #[derive(Clone, Copy)]
 enum PairKind<'a> {
     AgentToRule,
@@ -57,16 +57,16 @@ enum PairSide {
 
 /// Two runs of one draw. Worker threads fill in the results.
 struct RunPair<'a> {
-    workload: Workload,
+    workload: BenchmarkWorkload,
     draw: u64,
     /// The index of the artifact.
     seed: usize,
     kind: PairKind<'a>,
-    /// By [`PairSide`].
-    results: [OnceLock<anyhow::Result<RunFigures>>; 2],
+    /// Indexed by [`PairSide`].
+    results: [OnceLock<anyhow::Result<RunSummary>>; 2],
 }
 
-/// The subject's figures divided by the baseline's.
+/// The subject's metrics divided by the baseline's.
 struct PairRatios {
     seed: usize,
     mean: f64,
@@ -80,7 +80,7 @@ impl RunPair<'_> {
         side: PairSide,
         agent: &ModelArtifact,
         traces: &TraceCache,
-    ) -> anyhow::Result<RunFigures> {
+    ) -> anyhow::Result<RunSummary> {
         let rule = without_agent(agent);
         let mut policy = match (side, self.kind) {
             (PairSide::Subject, PairKind::RuleToBlind)
@@ -93,12 +93,12 @@ impl RunPair<'_> {
                 learned(&rule, PlacementMode::WithoutTelemetry)
             }
         };
-        let mut setting = self.workload.build(traces, self.draw)?;
-        setting.guarantees = GuaranteeMode::On;
-        measure_checked(&setting, &mut policy)
+        let mut settings = self.workload.build(traces, self.draw)?;
+        settings.guarantees = GuaranteeMode::On;
+        measure_checked(&settings, &mut policy)
     }
 
-    fn wait_for(&self, side: PairSide) -> anyhow::Result<&RunFigures> {
+    fn wait_for(&self, side: PairSide) -> anyhow::Result<&RunSummary> {
         let result = self.results[side as usize].wait().as_ref();
         result.map_err(|error| anyhow!("draw {}: {error:#}", self.draw))
     }
@@ -145,18 +145,18 @@ impl<'a> SuitePlan<'a> {
             pairs: Vec::new(),
             rows: Vec::new(),
         };
-        let gavel = Hardware::gavel()?;
+        let gavel = HardwareProfile::gavel()?;
         plan.add_mixed("mixed", &gavel, POOLED_LOAD, draws);
         plan.add_mixed("mixed", &gavel, HIGH_LOAD, draws);
-        plan.add_mixed("zeus", &Hardware::zeus()?, POOLED_LOAD, draws);
-        for workload in yardstick::workloads()? {
+        plan.add_mixed("zeus", &HardwareProfile::zeus()?, POOLED_LOAD, draws);
+        for workload in benchmark::workloads()? {
             if !workload.is_mixed_sample() {
                 let pairs = plan.add_pairs(&workload, PairKind::AgentToRule, draws);
                 plan.add_row("other", workload.name, pairs);
             }
         }
         if let Some(blind) = ablation {
-            let weeks = Workload::faulty_weeks(&gavel);
+            let weeks = BenchmarkWorkload::faulty_weeks(&gavel);
             for (name, kind) in [
                 ("agent / blind agent", PairKind::AgentToAblation(blind)),
                 ("rule / blind rule", PairKind::RuleToBlind),
@@ -168,9 +168,15 @@ impl<'a> SuitePlan<'a> {
         Ok(plan)
     }
 
-    fn add_mixed(&mut self, table: &'static str, hardware: &Hardware, load: f64, draws: u64) {
+    fn add_mixed(
+        &mut self,
+        table: &'static str,
+        hardware: &HardwareProfile,
+        load: f64,
+        draws: u64,
+    ) {
         let first = self.pairs.len();
-        for workload in yardstick::on_mixed_models(hardware, load) {
+        for workload in benchmark::on_mixed_models(hardware, load) {
             let pairs = self.add_pairs(&workload, PairKind::AgentToRule, draws);
             self.add_row(table, format!("load {load}, {}", workload.name), pairs);
         }
@@ -178,7 +184,12 @@ impl<'a> SuitePlan<'a> {
         self.add_row(table, format!("load {load}, pooled"), pairs);
     }
 
-    fn add_pairs(&mut self, workload: &Workload, kind: PairKind<'a>, draws: u64) -> Range<usize> {
+    fn add_pairs(
+        &mut self,
+        workload: &BenchmarkWorkload,
+        kind: PairKind<'a>,
+        draws: u64,
+    ) -> Range<usize> {
         let first = self.pairs.len();
         for draw in 0..draws {
             let seed = match kind {
@@ -219,9 +230,9 @@ impl<'a> SuitePlan<'a> {
         let needed: BTreeSet<usize> = self.rows.iter().flat_map(|row| row.pairs.clone()).collect();
         let needed = Vec::from_iter(needed);
         let traces = TraceCache::default();
-        let finished = in_parallel(threads, 2 * needed.len(), &|turn| {
-            let pair = &self.pairs[needed[turn / 2]];
-            let side = [PairSide::Subject, PairSide::Baseline][turn % 2];
+        let finished = in_parallel(threads, 2 * needed.len(), &|index| {
+            let pair = &self.pairs[needed[index / 2]];
+            let side = [PairSide::Subject, PairSide::Baseline][index % 2];
             let agent = &self.artifacts[pair.seed];
             let _ = pair.results[side as usize].get_or_init(|| pair.run(side, agent, &traces));
             Ok(())
@@ -246,7 +257,7 @@ impl<'a> SuitePlan<'a> {
         )?;
         for rows in self.rows.chunk_by(|a, b| a.table == b.table) {
             writeln!(out, "\n{}:\n", rows[0].table)?;
-            head(out, &HEADINGS)?;
+            write_header(out, &HEADINGS)?;
             for row in rows {
                 let mut ratios = Vec::new();
                 for pair in &self.pairs[row.pairs.clone()] {
@@ -257,9 +268,9 @@ impl<'a> SuitePlan<'a> {
                     "| {} | {} | {} | {} | {} | {} |",
                     row.name,
                     ratios.len(),
-                    ratio(ratios.iter().map(|pair| pair.mean)),
-                    ratio(ratios.iter().map(|pair| pair.p99)),
-                    ratio(ratios.iter().map(|pair| pair.longest_wait)),
+                    format_ratio(ratios.iter().map(|pair| pair.mean)),
+                    format_ratio(ratios.iter().map(|pair| pair.p99)),
+                    format_ratio(ratios.iter().map(|pair| pair.longest_wait)),
                     seed_range(&ratios),
                 )?;
             }
@@ -331,8 +342,8 @@ mod tests {
             pairs: Vec::new(),
             rows: Vec::new(),
         };
-        plan.add_mixed("mixed", &Hardware::uniform(), 0.7, 3);
-        plan.add_mixed("mixed", &Hardware::uniform(), 0.9, 3);
+        plan.add_mixed("mixed", &HardwareProfile::uniform(), 0.7, 3);
+        plan.add_mixed("mixed", &HardwareProfile::uniform(), 0.9, 3);
         assert!(plan.keep_only(&["telemetry".into()]).is_err());
         plan.keep_only(&["mixed: load 0.9, pooled".into()]).unwrap();
         assert_eq!(plan.rows.len(), 1);

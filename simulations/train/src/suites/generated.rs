@@ -1,4 +1,4 @@
-//! `berth-train evaluate --suite built-in` and `lean`: generated workloads that no agent was trained or chosen on.
+//! `berth-train evaluate --suite built-in` and `lean`: generated workloads that no agent was trained or validated on.
 
 use std::io::Write;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use berth_rl::{Episode, EpisodeResult, LeanCluster, LeanConfig};
 use berth_sim::runner::with_progress;
 use berth_world::workload_sim::SimSettings;
 
-use super::{head, learned, ratio, without_agent};
+use super::{format_ratio, learned, without_agent, write_header};
 use crate::rollout::rollout;
 
 /// Workloads of `built-in`. The full simulator takes seconds for each, and `make train` waits for it.
@@ -23,9 +23,9 @@ fn test_workload(index: usize) -> SimSettings {
     generated(FIRST_TEST + index as u64)
 }
 
-fn full_mean_s(setting: &SimSettings, artifact: &ModelArtifact) -> anyhow::Result<f64> {
-    let times = rollout(setting, &mut learned(artifact, PlacementMode::Learned))
-        .with_context(|| setting.trace.name.clone())?;
+fn full_mean_s(settings: &SimSettings, artifact: &ModelArtifact) -> anyhow::Result<f64> {
+    let times = rollout(settings, &mut learned(artifact, PlacementMode::Learned))
+        .with_context(|| settings.trace.name.clone())?;
     Ok(times.mean_s())
 }
 
@@ -34,9 +34,6 @@ fn play_lean(episode: &Episode, artifact: &ModelArtifact) -> EpisodeResult {
 }
 
 /// Prints agent / rule for the given weights, which take turns, and in the lean mode also for the shipped ones.
-///
-/// # Errors
-/// If a run breaks off.
 pub fn built_in(
     artifacts: &[ModelArtifact],
     threads: usize,
@@ -46,7 +43,7 @@ pub fn built_in(
         out,
         "Mean completion time on generated workloads, with paired 95 % intervals:\n"
     )?;
-    head(out, &["weights", "simulator", "workloads", "agent / rule"])?;
+    write_header(out, &["weights", "simulator", "workloads", "agent / rule"])?;
     let shipped = shipped();
     let lean_ratios = with_progress(threads, LEAN_WORKLOADS, &|index| {
         let given = &artifacts[index % artifacts.len()];
@@ -55,15 +52,15 @@ pub fn built_in(
         Ok([&shipped, given].map(|agent| play_lean(&episode, agent).mean_completion_s() / rule_s))
     })?;
     for (column, weights) in ["shipped", "given"].into_iter().enumerate() {
-        let cell = ratio(lean_ratios.iter().map(|ratios| ratios[column]));
+        let cell = format_ratio(lean_ratios.iter().map(|ratios| ratios[column]));
         writeln!(out, "| {weights} | lean | {LEAN_WORKLOADS} | {cell} |")?;
     }
     let full_ratios = with_progress(threads, FULL_WORKLOADS, &|index| {
         let given = &artifacts[index % artifacts.len()];
-        let setting = test_workload(index);
-        Ok(full_mean_s(&setting, given)? / full_mean_s(&setting, &without_agent(given))?)
+        let settings = test_workload(index);
+        Ok(full_mean_s(&settings, given)? / full_mean_s(&settings, &without_agent(given))?)
     })?;
-    let cell = ratio(full_ratios.into_iter());
+    let cell = format_ratio(full_ratios.into_iter());
     Ok(writeln!(
         out,
         "| given | full | {FULL_WORKLOADS} | {cell} |"
@@ -80,15 +77,15 @@ struct ModeComparison {
 }
 
 fn compare_modes(
-    setting: &SimSettings,
+    settings: &SimSettings,
     artifact: &ModelArtifact,
 ) -> anyhow::Result<ModeComparison> {
-    let episode = Episode::new(setting)?;
+    let episode = Episode::new(settings)?;
     let started = Instant::now();
     let lean = play_lean(&episode, artifact);
     let lean_elapsed_s = started.elapsed().as_secs_f64();
     let started = Instant::now();
-    let full_s = full_mean_s(setting, artifact)?;
+    let full_s = full_mean_s(settings, artifact)?;
     Ok(ModeComparison {
         completion_ratio: lean.mean_completion_s() / full_s,
         decisions: lean.decisions,
@@ -98,15 +95,12 @@ fn compare_modes(
 }
 
 /// Prints how far the lean mode is from the full simulator, and how much faster it is.
-///
-/// # Errors
-/// If a run breaks off.
 pub fn lean(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
     writeln!(
         out,
         "The lean mode on {COMPARED_WORKLOADS} generated workloads:\n"
     )?;
-    head(
+    write_header(
         out,
         &[
             "policy",
@@ -130,7 +124,7 @@ pub fn lean(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> an
         writeln!(
             out,
             "| {name} | {} | {:.0} | {:.0} |",
-            ratio(runs.iter().map(|run| run.completion_ratio)),
+            format_ratio(runs.iter().map(|run| run.completion_ratio)),
             decisions as f64 / lean_s,
             full_s / lean_s,
         )?;

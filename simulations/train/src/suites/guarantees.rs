@@ -12,21 +12,21 @@ use berth_sim::experiment::behaviour::JobBehaviourMix;
 use berth_sim::runner::with_progress;
 use berth_world::workload_sim::{self, GuaranteeMode, SimOutcome, SimSettings};
 
-use super::head;
-use crate::recorded::{PHILLY, Recorded, VENUS, thinned};
+use super::write_header;
+use crate::workloads::recorded::{PHILLY, RecordedTrace, VENUS, subsample};
 
-/// Loads from 0.1 to 2 times what the cluster can do.
+/// The number of loads, from 0.1 to 2 times the cluster's capacity.
 const LOADS: usize = 20;
-/// Jobs of a checked run. Some published policies search for seconds in each round with more.
+/// The number of jobs in a checked run. With more, some published policies search for seconds in each round.
 const CHECKED_JOBS: f64 = 400.0;
-/// Beyond the names alone, the settings under which policies preempt or keep no room.
-const WITH_SETTINGS: [&str; 3] = [
+/// Variants that preempt or make no backfill reservation. They are checked in addition to each policy's defaults.
+const POLICY_VARIANTS: [&str; 3] = [
     "fifo:preempt=yes",
     "fifo:backfill=greedy",
     "srtf:preempt=yes,durations=predicted",
 ];
 
-fn run(setting: &SimSettings, name: &str, artifact: &ModelArtifact) -> anyhow::Result<SimOutcome> {
+fn run(settings: &SimSettings, name: &str, artifact: &ModelArtifact) -> anyhow::Result<SimOutcome> {
     let mut policy: Box<dyn Policy> = match name {
         "learned" => Box::new(LearnedPolicy::from_artifact(
             artifact,
@@ -37,7 +37,7 @@ fn run(setting: &SimSettings, name: &str, artifact: &ModelArtifact) -> anyhow::R
         }
         other => berth_baselines::by_name(other)?,
     };
-    let outcome = workload_sim::run(setting, &mut *policy, &mut workload_sim::ignore_progress)?;
+    let outcome = workload_sim::run(settings, &mut *policy, &mut workload_sim::ignore_progress)?;
     ensure!(
         outcome.unfinished == 0,
         "{name} left {} jobs waiting",
@@ -47,11 +47,8 @@ fn run(setting: &SimSettings, name: &str, artifact: &ModelArtifact) -> anyhow::R
 }
 
 /// Prints `learned` with the guarantees against itself without them.
-///
-/// # Errors
-/// If a file is missing or invalid, or a run breaks off.
 pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
-    head(
+    write_header(
         out,
         &[
             "cluster",
@@ -64,8 +61,8 @@ pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> an
             "without",
         ],
     )?;
-    for (origin, loads) in [(VENUS, [1.0, 1.6, 2.0]), (PHILLY, [1.0, 3.0, 6.0])] {
-        let recorded = origin.read()?;
+    for (source, loads) in [(VENUS, [1.0, 1.6, 2.0]), (PHILLY, [1.0, 3.0, 6.0])] {
+        let recorded = source.read()?;
         // A job that is cancelled without the guarantees would count as quick, so all can be requeued.
         let mixed = JobBehaviourMix {
             no_requeue: 0,
@@ -76,24 +73,25 @@ pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> an
             ("mixed", true, mixed),
             ("never save", false, JobBehaviourMix::default()),
         ];
-        for ((jobs, saves, habits), load) in kinds
+        for ((jobs, checkpoints, behaviour), load) in kinds
             .into_iter()
             .flat_map(|kind| loads.map(|load| (kind, load)))
         {
-            let mut setting = recorded.setting(recorded.days(&origin.unseen), load, saves);
-            habits.apply(&mut setting);
-            let runs = with_progress(threads, 2, &|turn| {
-                let setting = SimSettings {
-                    guarantees: [GuaranteeMode::On, GuaranteeMode::Off][turn],
-                    ..setting.clone()
+            let mut settings =
+                recorded.settings(recorded.days(&source.test_days), load, checkpoints);
+            behaviour.apply(&mut settings);
+            let runs = with_progress(threads, 2, &|index| {
+                let settings = SimSettings {
+                    guarantees: [GuaranteeMode::On, GuaranteeMode::Off][index],
+                    ..settings.clone()
                 };
-                Ok(run(&setting, "learned", artifact)?.metrics("learned", ""))
+                Ok(run(&settings, "learned", artifact)?.metrics("learned", ""))
             })?;
             let (with, without) = (&runs[0], &runs[1]);
             writeln!(
                 out,
                 "| {} | {load} | {jobs} | {:.0} | {:.3} | {:.3} | {:.0} | {:.0} |",
-                origin.name,
+                source.name,
                 with.avg_jct_s,
                 with.avg_jct_s / without.avg_jct_s,
                 with.p99_jct_s / without.p99_jct_s,
@@ -105,26 +103,31 @@ pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> an
     Ok(())
 }
 
-/// A sample of the jobs on one pool. The traces have no priorities, so a tenth gets a higher one; their virtual clusters stand for users.
-fn checked(recorded: &Recorded, days: &std::ops::Range<u64>, turn: usize) -> SimSettings {
+/// Samples jobs onto one pool. The traces have no priorities, so a tenth of the jobs get a higher one. Virtual clusters
+/// stand in for users.
+fn checked_settings(
+    recorded: &RecordedTrace,
+    days: &std::ops::Range<u64>,
+    index: usize,
+) -> SimSettings {
     let jobs = recorded.days(days);
-    let mut random = ScalingRng::new(turn as u64, 11);
+    let mut rng = ScalingRng::new(index as u64, 11);
     let share = CHECKED_JOBS / jobs.len() as f64;
-    let mut jobs = thinned(jobs, share, &mut random);
+    let mut jobs = subsample(jobs, share, &mut rng);
     for job in &mut jobs {
         let spec = std::sync::Arc::make_mut(&mut job.spec);
         spec.user.clone_from(&spec.queue);
-        spec.priority = i32::from(random.uniform() < 0.1);
+        spec.priority = i32::from(rng.uniform() < 0.1);
         if let workload_sim::JobTruth::Rigid(rigid) = job.truth
-            && random.uniform() < 0.7
+            && rng.uniform() < 0.7
         {
             spec.time_limit_ms = 2 * rigid.run_ms + 600_000;
         }
     }
-    let mut setting = recorded.pooled(jobs, 0.1 * (turn + 1) as f64, true);
-    JobBehaviourMix::MIXED.apply(&mut setting);
-    setting.guarantees = GuaranteeMode::Checked;
-    setting
+    let mut settings = recorded.pooled(jobs, 0.1 * (index + 1) as f64, true);
+    JobBehaviourMix::MIXED.apply(&mut settings);
+    settings.guarantees = GuaranteeMode::Checked;
+    settings
 }
 
 /// Prints how many plans of each policy were checked.
@@ -136,7 +139,7 @@ pub fn violations(
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    head(
+    write_header(
         out,
         &[
             "cluster",
@@ -146,22 +149,22 @@ pub fn violations(
             "evictions",
         ],
     )?;
-    for origin in [VENUS, PHILLY] {
-        let recorded = origin.read()?;
+    for source in [VENUS, PHILLY] {
+        let recorded = source.read()?;
         let settings: Vec<_> = (0..LOADS)
-            .map(|turn| checked(&recorded, &origin.unseen, turn))
+            .map(|index| checked_settings(&recorded, &source.test_days, index))
             .collect();
-        for name in registry::NAMES.into_iter().rev().chain(WITH_SETTINGS) {
-            let runs = with_progress(threads, LOADS, &|turn| {
-                run(&settings[turn], name, artifact).with_context(|| {
-                    format!("{name} on {}, load {} of {LOADS}", origin.name, turn + 1)
+        for name in registry::NAMES.into_iter().rev().chain(POLICY_VARIANTS) {
+            let runs = with_progress(threads, LOADS, &|index| {
+                run(&settings[index], name, artifact).with_context(|| {
+                    format!("{name} on {}, load {} of {LOADS}", source.name, index + 1)
                 })
             })?;
             let sum = |count: fn(&SimOutcome) -> u64| runs.iter().map(count).sum::<u64>();
             writeln!(
                 out,
                 "| {} | {name} | {} | {} | {} |",
-                origin.name,
+                source.name,
                 runs.len(),
                 sum(|run| run.rounds),
                 sum(|run| run.evictions)

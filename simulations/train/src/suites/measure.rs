@@ -1,4 +1,4 @@
-//! One run in the full simulator, reduced to the figures that the tables compare.
+//! One run in the full simulator, reduced to the metrics that the tables compare.
 
 use anyhow::ensure;
 use berth_planner::policy::Policy;
@@ -6,7 +6,7 @@ use berth_sim::experiment::waits::{WaitReport, WaitSummary};
 use berth_types::FinalOutcome;
 use berth_world::workload_sim::{self, SimOutcome, SimSettings};
 
-pub(super) struct RunFigures {
+pub(super) struct RunSummary {
     /// The mean completion time.
     pub(super) completion_s: f64,
     pub(super) p99_completion_s: f64,
@@ -15,17 +15,17 @@ pub(super) struct RunFigures {
 
 /// Fails if a job is left waiting, reaches its time limit, or loses work although no GPU fails.
 pub(super) fn measure_checked(
-    setting: &SimSettings,
+    settings: &SimSettings,
     policy: &mut dyn Policy,
-) -> anyhow::Result<RunFigures> {
-    let outcome = workload_sim::run(setting, policy, &mut workload_sim::ignore_progress)?;
+) -> anyhow::Result<RunSummary> {
+    let outcome = workload_sim::run(settings, policy, &mut workload_sim::ignore_progress)?;
     ensure!(
         outcome.unfinished == 0,
         "{} jobs are left waiting",
         outcome.unfinished
     );
-    if setting.faults.default.gpu_fails_every_ms == 0 {
-        check_no_lost_work(setting, &outcome)?;
+    if settings.faults.default.gpu_fails_every_ms == 0 {
+        check_no_lost_work(settings, &outcome)?;
     }
     ensure!(
         outcome
@@ -35,29 +35,29 @@ pub(super) fn measure_checked(
         "a job has reached its time limit"
     );
     let metrics = outcome.metrics("", "");
-    Ok(RunFigures {
+    Ok(RunSummary {
         completion_s: metrics.avg_jct_s,
         p99_completion_s: metrics.p99_jct_s,
-        waits: WaitReport::simulated(&setting.trace, &outcome).all,
+        waits: WaitReport::simulated(&settings.trace, &outcome).all,
     })
 }
 
-fn check_no_lost_work(setting: &SimSettings, outcome: &SimOutcome) -> anyhow::Result<()> {
-    for (job, ran) in setting.trace.jobs.iter().zip(&outcome.jobs) {
+fn check_no_lost_work(settings: &SimSettings, outcome: &SimOutcome) -> anyhow::Result<()> {
+    for (job, result) in settings.trace.jobs.iter().zip(&outcome.jobs) {
         // A job that saves only on its own schedule is stopped just after a save, and repeats those seconds.
         let stops = if job
             .spec
             .labels
             .contains_key(workload_sim::OWN_SCHEDULE_LABEL)
         {
-            ran.restarts
+            result.restarts
         } else {
             0
         };
         let allowed =
             u64::from(stops) * berth_planner::CHECKPOINT_FRESH_MS * job.spec.min_milligpu();
         ensure!(
-            ran.ledger[berth_types::TimeClass::Rework] <= allowed,
+            result.ledger[berth_types::TimeClass::Rework] <= allowed,
             "job {} has lost work",
             job.key
         );

@@ -7,22 +7,21 @@ use berth_sim::load::sia::SiaOptions;
 use berth_sim::runner::with_progress;
 use berth_sim::statistics::mean_or_zero;
 
-use super::{cell, head};
-use crate::mix::setting;
-use crate::recorded::PHILLY;
-use crate::rollout::rollout;
-use crate::site::under;
-use crate::workloads::Library;
+use super::{format_mean, write_header};
+use crate::rollout::{rollout, run_learned};
+use crate::workloads::job_mix;
+use crate::workloads::recorded::PHILLY;
+use crate::workloads::sia::SiaDataset;
 
-/// Nothing was trained or chosen on them.
-pub(super) const WORKLOADS: [&str; 5] = [
+/// These workloads are used for neither training nor validation.
+const WORKLOADS: [&str; 5] = [
     "saturn/workload-1",
     "saturn/workload-2",
     "saturn/workload-3",
     "saturn/workload-4",
     "saturn/workload-5",
 ];
-/// With whether each chooses sizes. Under the others, elastic jobs have the size that their users have tuned.
+/// Each policy, and whether it sizes elastic jobs. If it does not, they have the size that their users tuned.
 const POLICIES: [(&str, bool); 10] = [
     ("learned", true),
     ("flow", true),
@@ -37,40 +36,48 @@ const POLICIES: [(&str, bool); 10] = [
 ];
 
 /// Prints a row for each policy.
-///
-/// # Errors
-/// If a file is not there or not sound, or a run breaks off.
 pub fn evaluate(
     artifact: &ModelArtifact,
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    let library = Library::open()?;
-    let recorded = PHILLY.read()?.days(&PHILLY.unseen);
-    head(out, &["policy", "mean, s", "learned vs this policy"])?;
-    let mut own = Vec::new();
-    for (name, sizes) in POLICIES {
-        let reading = if sizes {
+    let dataset = SiaDataset::open()?;
+    let recorded = PHILLY.read()?.days(&PHILLY.test_days);
+    write_header(out, &["policy", "mean, s", "learned vs this policy"])?;
+    let mut learned_means = Vec::new();
+    for (name, sizes_jobs) in POLICIES {
+        let sia_options = if sizes_jobs {
             SiaOptions::default()
         } else {
             SiaOptions::rigid()
         };
-        let means = with_progress(threads, WORKLOADS.len(), &|turn| {
-            let setting = setting(&library, WORKLOADS[turn], &reading, &recorded, turn as u64)?;
+        let means = with_progress(threads, WORKLOADS.len(), &|index| {
+            let settings = job_mix::settings(
+                &dataset,
+                WORKLOADS[index],
+                &sia_options,
+                &recorded,
+                index as u64,
+            )?;
             let times = match name {
-                "learned" => under(artifact, &setting)?,
-                other => rollout(&setting, &mut *berth_baselines::by_name(other)?)?,
+                "learned" => run_learned(artifact, &settings)?,
+                other => rollout(&settings, &mut *berth_baselines::by_name(other)?)?,
             };
             Ok(times.mean_s())
         })?;
-        if own.is_empty() {
-            own.clone_from(&means);
+        if learned_means.is_empty() {
+            learned_means.clone_from(&means);
         }
         writeln!(
             out,
             "| {name} | {:.0} | {} |",
             mean_or_zero(&means),
-            cell(own.iter().zip(&means).map(|(own, other)| own / other))
+            format_mean(
+                learned_means
+                    .iter()
+                    .zip(&means)
+                    .map(|(learned, other)| learned / other)
+            )
         )?;
     }
     Ok(())

@@ -1,6 +1,7 @@
-//! Tables of the learned policy as a whole, on days and lists that no weight was trained or chosen on.
+//! Benchmark suites for the learned policy as a whole, on held-out workloads.
 
 pub mod agent;
+mod benchmark;
 pub mod generated;
 pub mod guarantees;
 pub mod layers;
@@ -12,7 +13,6 @@ pub mod sharing;
 pub mod sites;
 pub mod starts;
 mod weeks;
-mod yardstick;
 
 use std::io::Write;
 
@@ -26,7 +26,7 @@ fn learned(artifact: &ModelArtifact, mode: PlacementMode) -> LearnedPolicy {
     learned
 }
 
-/// The same weights, with the rule in place of the agent.
+/// Removes the agent, so that the rule places jobs.
 fn without_agent(artifact: &ModelArtifact) -> ModelArtifact {
     ModelArtifact {
         agent: None,
@@ -38,7 +38,7 @@ fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
     mean_or_zero(&Vec::from_iter(values.map(f64::ln))).exp()
 }
 
-fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
+fn write_header(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
     writeln!(
         out,
         "| {} |\n|{}",
@@ -47,21 +47,21 @@ fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
     )
 }
 
-/// The mean with its 95 % interval.
-fn cell(values: impl IntoIterator<Item = f64>) -> String {
+/// Formats the mean with its 95 % interval.
+fn format_mean(values: impl IntoIterator<Item = f64>) -> String {
     MeanEstimate::from_samples(&Vec::from_iter(values))
         .map_or_else(String::new, |mean| mean.format(3))
 }
 
-/// The geometric mean of ratios, with its 95 % interval.
-fn ratio(values: impl Iterator<Item = f64>) -> String {
+/// Formats the geometric mean of ratios with its 95 % interval.
+fn format_ratio(values: impl Iterator<Item = f64>) -> String {
     MeanEstimate::from_samples(&Vec::from_iter(values.map(f64::ln))).map_or_else(
         String::new,
         |logs| {
             let mean = logs.mean.exp();
             MeanEstimate {
                 mean,
-                half_width: logs.half_width.map(|off| mean * off),
+                half_width: logs.half_width.map(|log_width| mean * log_width),
             }
             .format(3)
         },

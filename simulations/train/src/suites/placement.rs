@@ -1,4 +1,4 @@
-//! `berth-train evaluate --suite placement`: what each layer of learned placement adds, on weeks and speed tables that no weight has seen.
+//! `berth-train evaluate --suite placement`: compares placement modes on held-out weeks and speed tables.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -10,26 +10,27 @@ use berth_sim::load::outages::OutageTrace;
 use berth_sim::runner::with_progress;
 use berth_world::workload_sim::{self, SimCluster, SimSettings};
 
-use super::weeks::{self, Hardware, WEEKS};
-use super::{geometric_mean, head, learned, ratio, without_agent};
-use crate::evaluate::Blind;
-use crate::mixed;
-use crate::recorded::DAY_MS;
-use crate::rollout::{Times, rollout};
-use crate::workloads::traces;
+use super::weeks::{self, HardwareProfile, WEEKS};
+use super::{format_ratio, geometric_mean, learned, without_agent, write_header};
+use crate::evaluate::WithoutTelemetry;
+use crate::rollout::{RunTimes, rollout};
+use crate::workloads::mixed_gpus;
+use crate::workloads::recorded::DAY_MS;
+use crate::workloads::require_traces_dir;
 
 const LOADS: [f64; 2] = [0.4, 0.7];
-/// InfiniteHBD's later half.
+/// The second half of InfiniteHBD's fault trace.
 const OUTAGE_DAYS: std::ops::Range<u64> = 174..348;
-/// Gangs that run at a time, and the nodes of each: half of 400.
-const GANGS: (usize, u32) = (4, 50);
+/// Together, the gangs occupy half of the 400 nodes.
+const CONCURRENT_GANGS: usize = 4;
+const NODES_PER_GANG: u32 = 50;
 
-type PolicyMaker<'m> = dyn Fn() -> Box<dyn Policy> + Sync + 'm;
+type PolicyFactory<'m> = dyn Fn() -> Box<dyn Policy> + Sync + 'm;
 
-fn p99_s(times: &Times) -> f64 {
-    let mut all = times.jct_s.clone();
-    all.sort_by(f64::total_cmp);
-    all.get(all.len() * 99 / 100).copied().unwrap_or(0.0)
+fn p99_s(times: &RunTimes) -> f64 {
+    let mut sorted = times.jct_s.clone();
+    sorted.sort_by(f64::total_cmp);
+    sorted.get(sorted.len() * 99 / 100).copied().unwrap_or(0.0)
 }
 
 const HEADINGS: [&str; 6] = [
@@ -41,7 +42,8 @@ const HEADINGS: [&str; 6] = [
     "agent / rule",
 ];
 
-/// The cells of [`HEADINGS`]. With several artifacts, a week counts with their geometric mean, and the last cell has their range.
+/// Returns the cells under [`HEADINGS`]. With several artifacts, each week uses their geometric mean, and the last cell
+/// lists each one's ratio.
 fn compare(
     settings: &[SimSettings],
     artifacts: &[ModelArtifact],
@@ -61,29 +63,28 @@ fn compare(
                 .map(|artifact| (artifact, PlacementMode::Learned)),
         )
         .collect();
-    let runs = with_progress(threads, settings.len() * policies.len(), &|turn| {
-        let (artifact, placement) = policies[turn % policies.len()];
+    let runs = with_progress(threads, settings.len() * policies.len(), &|index| {
+        let (artifact, placement) = policies[index % policies.len()];
         let times = rollout(
-            &settings[turn / policies.len()],
+            &settings[index / policies.len()],
             &mut learned(artifact, placement),
         )?;
         Ok([times.mean_s(), p99_s(&times)])
     })?;
     let weeks = || runs.chunks(policies.len());
-    let agent = |week: &[[f64; 2]], figure: usize| {
-        geometric_mean(week[baselines.len()..].iter().map(|run| run[figure]))
+    let agent = |week: &[[f64; 2]], metric: usize| {
+        geometric_mean(week[baselines.len()..].iter().map(|run| run[metric]))
     };
     let mut cells: Vec<_> = (1..baselines.len())
-        .map(|at| ratio(weeks().map(|week| week[at][0] / week[0][0])))
+        .map(|index| format_ratio(weeks().map(|week| week[index][0] / week[0][0])))
         .collect();
-    cells.extend(
-        [(0, 0), (0, 1), (1, 0), (2, 0)]
-            .map(|(of, figure)| ratio(weeks().map(|week| agent(week, figure) / week[of][figure]))),
-    );
+    cells.extend([(0, 0), (0, 1), (1, 0), (2, 0)].map(|(baseline, metric)| {
+        format_ratio(weeks().map(|week| agent(week, metric) / week[baseline][metric]))
+    }));
     let mut text = cells.join(" | ");
     if artifacts.len() > 1 {
         let seeds = (baselines.len()..policies.len())
-            .map(|at| geometric_mean(weeks().map(|week| week[at][0] / week[2][0])));
+            .map(|index| geometric_mean(weeks().map(|week| week[index][0] / week[2][0])));
         text += &format!(
             " (seeds: {})",
             Vec::from_iter(seeds.map(|ratio| format!("{ratio:.3}"))).join(", ")
@@ -93,54 +94,59 @@ fn compare(
 }
 
 /// Prints each row as soon as it is measured. `artifacts` are the same training with different seeds.
-///
-/// # Errors
-/// If a file is not there or not sound, or a run breaks off.
 pub fn evaluate(
     artifacts: &[ModelArtifact],
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    let weeks = weeks::unseen()?;
-    let gavel = Hardware::gavel()?;
+    let weeks = weeks::test_weeks()?;
+    let gavel = HardwareProfile::gavel()?;
     writeln!(
         out,
         "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
     )?;
     let columns = ["speeds", "load", "`change_gpu_type`"];
-    head(out, &[&columns, &HEADINGS[..]].concat())?;
-    for hardware in [&gavel, &Hardware::zeus()?] {
-        for (load, moves) in LOADS.iter().flat_map(|load| [(load, false), (load, true)]) {
+    write_header(out, &[&columns, &HEADINGS[..]].concat())?;
+    for hardware in [&gavel, &HardwareProfile::zeus()?] {
+        for (load, may_migrate) in LOADS.iter().flat_map(|load| [(load, false), (load, true)]) {
             let mut settings = hardware.settings(&weeks, *load)?;
             let weeks = settings
                 .iter_mut()
                 .map(|week| Arc::make_mut(&mut week.trace));
             for job in weeks.flat_map(|week| &mut week.jobs) {
-                Arc::make_mut(&mut job.spec).restart.change_gpu_type = moves;
+                Arc::make_mut(&mut job.spec).restart.change_gpu_type = may_migrate;
             }
             let cells = compare(&settings, artifacts, threads)?;
-            writeln!(out, "| {} | {load} | {moves} | {cells} |", hardware.name)?;
+            writeln!(
+                out,
+                "| {} | {load} | {may_migrate} | {cells} |",
+                hardware.name
+            )?;
         }
     }
     writeln!(out)?;
-    head(out, &["what", "ratio"])?;
+    write_header(out, &["what", "ratio"])?;
     let artifact = &artifacts[0];
-    let against = |settings: &[SimSettings], other: &PolicyMaker<'_>| {
-        against(artifact, settings, other, threads)
+    let ratio_to_baseline = |settings: &[SimSettings], baseline: &PolicyFactory<'_>| {
+        ratio_to_baseline(artifact, settings, baseline, threads)
     };
-    let uniform = against(&Hardware::uniform().settings(&weeks, LOADS[1])?, &|| {
-        Box::new(learned(artifact, PlacementMode::Tightest))
-    })?;
+    let uniform = ratio_to_baseline(
+        &HardwareProfile::uniform().settings(&weeks, LOADS[1])?,
+        &|| Box::new(learned(artifact, PlacementMode::Tightest)),
+    )?;
     writeln!(
         out,
         "| one model and no faults: agent / tightest fit | {uniform} |"
     )?;
-    for percent in [mixed::THROTTLED_PERCENT, mixed::SUSPECT_PERCENT] {
-        for hardware in [&Hardware::uniform(), &gavel] {
+    for percent in [mixed_gpus::THROTTLED_PERCENT, mixed_gpus::SUSPECT_PERCENT] {
+        for hardware in [&HardwareProfile::uniform(), &gavel] {
             let name = hardware.name;
-            let ailing = hardware.faulty_settings(&weeks, LOADS[0], percent)?;
-            let nvml = against(&ailing, &|| {
-                Box::new(Blind(Box::new(learned(artifact, PlacementMode::Learned))))
+            let faulty = hardware.faulty_settings(&weeks, LOADS[0], percent)?;
+            let nvml = ratio_to_baseline(&faulty, &|| {
+                Box::new(WithoutTelemetry(Box::new(learned(
+                    artifact,
+                    PlacementMode::Learned,
+                ))))
             })?;
             writeln!(
                 out,
@@ -151,50 +157,52 @@ pub fn evaluate(
     Ok(writeln!(
         out,
         "| interruptions of gangs under InfiniteHBD's faults: agent / tightest fit | {} |",
-        interruptions(artifact, threads)?
+        interruption_ratio(artifact, threads)?
     )?)
 }
 
-/// The mean completion time under the artifact, relative to another policy.
-fn against(
+/// Formats the mean completion time under `artifact`, relative to the baseline policy.
+fn ratio_to_baseline(
     artifact: &ModelArtifact,
     settings: &[SimSettings],
-    other: &PolicyMaker<'_>,
+    baseline: &PolicyFactory<'_>,
     threads: usize,
 ) -> anyhow::Result<String> {
     let ratios = with_progress(threads, settings.len(), &|week| {
-        let own = rollout(
+        let times = rollout(
             &settings[week],
             &mut learned(artifact, PlacementMode::Learned),
         )?;
-        Ok(own.mean_s() / rollout(&settings[week], &mut *other())?.mean_s())
+        Ok(times.mean_s() / rollout(&settings[week], &mut *baseline())?.mean_s())
     })?;
-    Ok(ratio(ratios.into_iter()))
+    Ok(format_ratio(ratios.into_iter()))
 }
 
-/// Gangs of about a day keep half of the nodes busy. Each draw deals the trace's nodes out anew.
-fn interruptions(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<String> {
-    let outages = OutageTrace::read(&traces()?.join("infinitehbd-2025/fault_trace.json.gz"))?
-        .since(OUTAGE_DAYS.start * DAY_MS);
+/// Formats how often faults interrupt day-long gangs under the agent, relative to the tightest fit. Each draw maps the
+/// trace's nodes to the cluster's differently.
+fn interruption_ratio(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<String> {
+    let outages =
+        OutageTrace::read(&require_traces_dir()?.join("infinitehbd-2025/fault_trace.json.gz"))?
+            .since(OUTAGE_DAYS.start * DAY_MS);
     let ratios = with_progress(threads, WEEKS as usize, &|draw| {
         let cluster = SimCluster {
             nodes: (0..400).map(|number| gpu_node(number, "h100", 8)).collect(),
             ..SimCluster::default()
         };
-        let count = GANGS.0 * (OUTAGE_DAYS.end - OUTAGE_DAYS.start) as usize;
+        let count = CONCURRENT_GANGS * (OUTAGE_DAYS.end - OUTAGE_DAYS.start) as usize;
         let jobs = (0..count).map(|number| {
-            mixed::job(
+            mixed_gpus::job(
                 number,
-                number as u64 * DAY_MS / GANGS.0 as u64,
-                8 * GANGS.1,
+                number as u64 * DAY_MS / CONCURRENT_GANGS as u64,
+                8 * NODES_PER_GANG,
                 DAY_MS - DAY_MS / 24,
             )
         });
-        let mut setting = mixed::plain(cluster, jobs.collect(), draw as u64);
-        outages.apply(&mut setting);
+        let mut settings = mixed_gpus::default_settings(cluster, jobs.collect(), draw as u64);
+        outages.apply(&mut settings);
         let restarts = |placement| -> anyhow::Result<f64> {
             let outcome = workload_sim::run(
-                &setting,
+                &settings,
                 &mut learned(artifact, placement),
                 &mut workload_sim::ignore_progress,
             )?;
@@ -202,5 +210,5 @@ fn interruptions(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<Str
         };
         Ok(restarts(PlacementMode::Learned)? / restarts(PlacementMode::Tightest)?)
     })?;
-    Ok(ratio(ratios.into_iter()))
+    Ok(format_ratio(ratios.into_iter()))
 }

@@ -8,9 +8,9 @@ use berth_policy::learned::{ModelArtifact, PlacementMode};
 use berth_sim::runner::with_progress;
 use berth_world::workload_sim::{GuaranteeMode, SimSettings};
 
-use super::measure::{RunFigures, measure_checked};
-use super::yardstick::{self, TraceCache};
-use super::{head, learned};
+use super::benchmark::{self, TraceCache};
+use super::measure::{RunSummary, measure_checked};
+use super::{learned, write_header};
 
 /// Berth's policies have every plan checked. The others run as published, and none of them starves a job.
 const POLICIES: [(&str, GuaranteeMode); 5] = [
@@ -22,19 +22,19 @@ const POLICIES: [(&str, GuaranteeMode); 5] = [
 ];
 
 fn run(
-    setting: &SimSettings,
+    settings: &SimSettings,
     (name, guarantees): (&'static str, GuaranteeMode),
     artifact: &ModelArtifact,
-) -> anyhow::Result<RunFigures> {
+) -> anyhow::Result<RunSummary> {
     let mut policy: Box<dyn Policy> = match name {
         "learned" => Box::new(learned(artifact, PlacementMode::Learned)),
         other => berth_baselines::by_name(other)?,
     };
-    let setting = SimSettings {
+    let settings = SimSettings {
         guarantees,
-        ..setting.clone()
+        ..settings.clone()
     };
-    measure_checked(&setting, &mut *policy)
+    measure_checked(&settings, &mut *policy)
 }
 
 /// Prints a row for each workload as soon as it is measured.
@@ -50,28 +50,28 @@ pub fn evaluate(
         out,
         "Each policy's mean wait in seconds, and then more on `learned`:\n"
     )?;
-    let of_learned = [
+    let learned_headings = [
         "bounded slowdown / `easy`",
         "longest wait / `easy`",
         "completion time, s",
         "/ best other",
     ];
-    head(
+    write_header(
         out,
         &[
             &["workload"],
             &POLICIES.map(|(name, _)| name)[..],
-            &of_learned,
+            &learned_headings,
         ]
         .concat(),
     )?;
     let traces = TraceCache::default();
-    for workload in yardstick::workloads()? {
+    for workload in benchmark::workloads()? {
         let name = &workload.name;
-        let setting = workload.build(&traces, 0)?;
-        let runs = with_progress(threads, POLICIES.len(), &|turn| {
-            run(&setting, POLICIES[turn], artifact)
-                .with_context(|| format!("{name}, under {}", POLICIES[turn].0))
+        let settings = workload.build(&traces, 0)?;
+        let runs = with_progress(threads, POLICIES.len(), &|index| {
+            run(&settings, POLICIES[index], artifact)
+                .with_context(|| format!("{name}, under {}", POLICIES[index].0))
         })?;
         let (learned, easy) = (&runs[0], &runs[2]);
         let best = (1..runs.len())

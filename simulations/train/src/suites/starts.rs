@@ -1,4 +1,4 @@
-//! `berth-train evaluate --suite starts`: how far the starts that `berth why` expects are off.
+//! `berth-train evaluate --suite starts`: measures the error of the start times that `berth why` predicts.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -6,31 +6,33 @@ use std::io::Write;
 use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::FamilyPriors;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact};
+use berth_scaling::random::ScalingRng;
 use berth_sim::runner::with_progress;
 use berth_types::{ExpectedStart, JobId};
 use rand_chacha::ChaCha8Rng;
 
-use super::head;
-use crate::recorded::{PHILLY, VENUS, thinned};
+use super::write_header;
 use crate::rollout::rollout;
-use berth_scaling::random::ScalingRng;
+use crate::workloads::recorded::{PHILLY, VENUS, subsample};
 
-/// Takes down the first that is said of each job, and when.
-struct Asker {
+/// Records each job's first predicted start, and when the prediction was made.
+struct PredictionRecorder {
     learned: LearnedPolicy,
-    said: BTreeMap<JobId, (u64, ExpectedStart)>,
+    predictions: BTreeMap<JobId, (u64, ExpectedStart)>,
 }
 
-impl Policy for Asker {
+impl Policy for PredictionRecorder {
     fn name(&self) -> &str {
         self.learned.name()
     }
 
-    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
-        let proposal = self.learned.propose(view, rng);
-        for (job, standing) in self.learned.estimate_starts(view).unwrap_or_default() {
-            if let Some(expected) = standing.expected {
-                self.said.entry(job).or_insert((view.now_ms, expected));
+    fn propose(&mut self, snapshot: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        let proposal = self.learned.propose(snapshot, rng);
+        for (job, estimate) in self.learned.estimate_starts(snapshot).unwrap_or_default() {
+            if let Some(expected) = estimate.expected {
+                self.predictions
+                    .entry(job)
+                    .or_insert((snapshot.now_ms, expected));
             }
         }
         proposal
@@ -38,15 +40,12 @@ impl Policy for Asker {
 }
 
 /// Prints a row for each workload.
-///
-/// # Errors
-/// If a file is not there or not sound, or a run breaks off.
 pub fn evaluate(
     artifact: &ModelArtifact,
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    head(
+    write_header(
         out,
         &[
             "cluster",
@@ -57,50 +56,50 @@ pub fn evaluate(
             "within predicted interval",
         ],
     )?;
-    let rows = with_progress(threads, 4, &|turn| {
-        let origin = &[VENUS, PHILLY][turn / 2];
-        let saves = turn % 2 == 0;
-        let recorded = origin.read()?;
-        let setting = recorded.pooled(
-            thinned(
-                recorded.days(&origin.unseen),
+    let rows = with_progress(threads, 4, &|index| {
+        let source = &[VENUS, PHILLY][index / 2];
+        let checkpoints = index % 2 == 0;
+        let recorded = source.read()?;
+        let settings = recorded.pooled(
+            subsample(
+                recorded.days(&source.test_days),
                 0.3,
                 &mut ScalingRng::new(0, 6),
             ),
             1.2,
-            saves,
+            checkpoints,
         );
-        let mut asker = Asker {
+        let mut recorder = PredictionRecorder {
             learned: LearnedPolicy::from_artifact(artifact, FamilyPriors::default()),
-            said: BTreeMap::new(),
+            predictions: BTreeMap::new(),
         };
-        let times = rollout(&setting, &mut asker)?;
+        let times = rollout(&settings, &mut recorder)?;
         let mut waits_s = Vec::new();
         let mut factors = Vec::new();
         let mut within = 0;
-        for (job, (at_ms, expected)) in asker.said {
+        for (job, (at_ms, expected)) in recorder.predictions {
             let start_ms = (1000.0
                 * (times.submit_s[job.0 as usize - 1] + times.wait_s[job.0 as usize - 1]))
                 as u64;
             if let Some((earliest_ms, latest_ms)) = expected.between_ms
                 && start_ms > at_ms
             {
-                let [real_s, said_s] =
+                let [actual_s, predicted_s] =
                     [start_ms, expected.at_ms].map(|ms| ((ms - at_ms) as f64 / 1000.0).max(1.0));
-                waits_s.push(real_s);
-                factors.push((real_s / said_s).max(said_s / real_s));
+                waits_s.push(actual_s);
+                factors.push((actual_s / predicted_s).max(predicted_s / actual_s));
                 within += usize::from((earliest_ms..=latest_ms).contains(&start_ms));
             }
         }
         let count = factors.len();
-        let [wait_s, factor] = [waits_s, factors].map(|mut all| {
-            all.sort_by(f64::total_cmp);
-            all.get(count / 2).copied().unwrap_or(f64::NAN)
+        let [wait_s, factor] = [waits_s, factors].map(|mut values| {
+            values.sort_by(f64::total_cmp);
+            values.get(count / 2).copied().unwrap_or(f64::NAN)
         });
-        let saves = if saves { "yes" } else { "no" };
+        let checkpoints = if checkpoints { "yes" } else { "no" };
         Ok(format!(
-            "| {} | {saves} | {count} | {wait_s:.0} | {factor:.1} | {} % |",
-            origin.name,
+            "| {} | {checkpoints} | {count} | {wait_s:.0} | {factor:.1} | {} % |",
+            source.name,
             100 * within / count.max(1)
         ))
     })?;

@@ -1,4 +1,4 @@
-//! Recorded weeks on clusters of fifteen nodes, which placement is measured on.
+//! Recorded weeks on clusters of fifteen nodes, for the placement benchmarks.
 
 use std::sync::Arc;
 
@@ -6,27 +6,27 @@ use berth_rl::workloads::add_gpu_faults;
 use berth_sim::load::speeds::SpeedTable;
 use berth_world::workload_sim::{SimSettings, job_family};
 
-use crate::mixed;
-use crate::recorded::{PHILLY, VENUS};
-use crate::workloads::traces;
+use crate::workloads::mixed_gpus;
+use crate::workloads::recorded::{PHILLY, VENUS};
+use crate::workloads::require_traces_dir;
 
 /// Weeks of each trace: one for each order in which three models can register.
 pub(super) const WEEKS: u64 = 6;
-/// Jobs drawn from a week.
+/// The approximate number of jobs sampled from a week.
 pub(super) const JOBS: usize = 2_500;
 
-/// Each with its time, GPUs and runtime.
-pub(super) type Arrivals = Vec<(u64, u32, u64)>;
+/// The submit time, GPU count and runtime of each job.
+pub(super) type WeekArrivals = Vec<(u64, u32, u64)>;
 
 /// Three GPU models, and how fast job families are on them.
 #[derive(Clone)]
-pub(super) struct Hardware {
+pub(super) struct HardwareProfile {
     pub(super) name: &'static str,
     models: [&'static str; 3],
     speeds: Option<SpeedTable>,
 }
 
-impl Hardware {
+impl HardwareProfile {
     pub(super) fn uniform() -> Self {
         Self {
             name: "one model",
@@ -48,7 +48,7 @@ impl Hardware {
     }
 
     fn measured(name: &'static str, models: [&'static str; 3], file: &str) -> anyhow::Result<Self> {
-        let speeds = Some(SpeedTable::read(&traces()?.join(file))?);
+        let speeds = Some(SpeedTable::read(&require_traces_dir()?.join(file))?);
         Ok(Self {
             name,
             models,
@@ -61,11 +61,11 @@ impl Hardware {
     }
 
     /// Gives each third of a cluster's nodes one of the models. Time limits grow so that they hold on the slowest.
-    pub(super) fn install(&self, setting: &mut SimSettings) -> anyhow::Result<()> {
+    pub(super) fn install(&self, settings: &mut SimSettings) -> anyhow::Result<()> {
         let Some(speeds) = &self.speeds else {
             return Ok(());
         };
-        let nodes = &mut Arc::make_mut(&mut setting.cluster).nodes;
+        let nodes = &mut Arc::make_mut(&mut settings.cluster).nodes;
         let count = nodes.len();
         for (number, node) in nodes.iter_mut().enumerate() {
             let model = self.models[2 - 3 * number / count];
@@ -73,23 +73,23 @@ impl Hardware {
                 .iter_mut()
                 .for_each(|gpu| model.clone_into(&mut gpu.model));
         }
-        speeds.apply(setting)?;
-        for job in &mut Arc::make_mut(&mut setting.trace).jobs {
-            let slowest = setting.speeds.by_family[job_family(&job.spec)]
+        speeds.apply(settings)?;
+        for job in &mut Arc::make_mut(&mut settings.trace).jobs {
+            let slowest = settings.speeds.by_family[job_family(&job.spec)]
                 .values()
                 .copied()
                 .fold(1.0, f64::min);
-            let stretch = (5.0 * setting.speeds.job_sd).exp() / slowest;
+            let stretch = (5.0 * settings.speeds.job_sd).exp() / slowest;
             Arc::make_mut(&mut job.spec).time_limit_ms =
                 (job.spec.time_limit_ms as f64 * stretch) as u64;
         }
         Ok(())
     }
 
-    /// Each week in another order of registration.
+    /// Returns settings for each week. The GPU models register in a different order from week to week.
     pub(super) fn settings(
         &self,
-        weeks: &[Arrivals],
+        weeks: &[WeekArrivals],
         load: f64,
     ) -> anyhow::Result<Vec<SimSettings>> {
         let weeks = weeks.iter().enumerate();
@@ -98,10 +98,10 @@ impl Hardware {
             .collect()
     }
 
-    /// The same, with GPUs that fail, and throttle to this percentage of their clock.
+    /// Like [`settings`](Self::settings), with GPUs that fail, and that throttle to `clock_percent`.
     pub(super) fn faulty_settings(
         &self,
-        weeks: &[Arrivals],
+        weeks: &[WeekArrivals],
         load: f64,
         clock_percent: u32,
     ) -> anyhow::Result<Vec<SimSettings>> {
@@ -115,35 +115,36 @@ impl Hardware {
     pub(super) fn week(
         &self,
         number: usize,
-        arrivals: Arrivals,
+        arrivals: WeekArrivals,
         load: f64,
     ) -> anyhow::Result<SimSettings> {
-        let cluster = mixed::cluster(&mixed::in_order(self.models, number));
-        let mut setting = mixed::setting(cluster, arrivals, JOBS, load, number as u64);
+        let cluster = mixed_gpus::cluster(&mixed_gpus::permutation(self.models, number));
+        let mut settings =
+            mixed_gpus::sampled_settings(cluster, arrivals, JOBS, load, number as u64);
         if let Some(speeds) = &self.speeds {
-            speeds.apply(&mut setting)?;
+            speeds.apply(&mut settings)?;
         }
-        Ok(setting)
+        Ok(settings)
     }
 }
 
-/// The weeks after those that any network was trained on.
-pub(super) fn unseen() -> anyhow::Result<Vec<Arrivals>> {
-    earlier_by(0)
+/// Returns the weeks that follow each trace's training days.
+pub(super) fn test_weeks() -> anyhow::Result<Vec<WeekArrivals>> {
+    weeks_earlier_by(0)
 }
 
-/// The week before each of those.
-pub(super) fn before_unseen() -> anyhow::Result<Vec<Arrivals>> {
-    earlier_by(7)
+/// Returns the week before each of the [`test_weeks`].
+pub(super) fn preceding_weeks() -> anyhow::Result<Vec<WeekArrivals>> {
+    weeks_earlier_by(7)
 }
 
-fn earlier_by(days: u64) -> anyhow::Result<Vec<Arrivals>> {
+fn weeks_earlier_by(days: u64) -> anyhow::Result<Vec<WeekArrivals>> {
     let mut weeks = Vec::new();
-    for origin in [VENUS, PHILLY] {
-        let recorded = origin.read()?;
-        let first = origin.trained.end - days;
+    for source in [VENUS, PHILLY] {
+        let recorded = source.read()?;
+        let first = source.training_days.end - days;
         let week = |week: u64| recorded.days(&(first + 7 * week..first + 7 * week + 7));
-        weeks.extend((0..WEEKS).map(|number| mixed::arrivals(&week(number))));
+        weeks.extend((0..WEEKS).map(|number| mixed_gpus::arrivals(&week(number))));
     }
     Ok(weeks)
 }

@@ -10,9 +10,9 @@ use berth_placement::features::{CONTEXT_FEATURES, OFFER_NAMES};
 use berth_placement::network::SKIP_WEIGHT;
 use berth_policy::learned::{ModelArtifact, shipped};
 use berth_train::agent::AgentOptions;
-use berth_train::mixed;
 use berth_train::search::SearchOptions;
-use berth_train::site::Site;
+use berth_train::site::SiteTrainer;
+use berth_train::workloads::mixed_gpus;
 use berth_types::{GroupSpec, TrainingResult};
 
 use crate::ppo::berth_train;
@@ -63,7 +63,7 @@ fn train(folder: &Path, days: u32, cluster: &str, options: &str) -> Output {
 }
 
 #[test]
-fn a_history_gives_a_candidate_and_the_same_one_each_time() {
+fn site_training_is_deterministic() {
     let candidates = [(); 2].map(|()| {
         let folder = tempfile::tempdir().unwrap();
         let output = train(folder.path(), 16, CLUSTER, "--policy fifo");
@@ -121,14 +121,14 @@ fn an_agent_that_prefers_slow_gpus_is_not_promoted() {
 /// Trains on a few short jobs, each changed by `edit`.
 fn candidate_for(out: &Path, edit: fn(&mut GroupSpec)) -> ModelArtifact {
     let jobs = (0..8).map(|number| {
-        let mut job = mixed::job(number, 60_000 * number as u64, 1, 120_000);
+        let mut job = mixed_gpus::job(number, 60_000 * number as u64, 1, 120_000);
         edit(&mut Arc::make_mut(&mut job.spec).groups[0]);
         job
     });
-    let site = Site {
-        setting: mixed::plain(mixed::cluster(&["a100"]), jobs.collect(), 0),
-        present: shipped(),
-        other: None,
+    let site = SiteTrainer {
+        settings: mixed_gpus::default_settings(mixed_gpus::cluster(&["a100"]), jobs.collect(), 0),
+        current: shipped(),
+        baseline_policy: None,
         agent: AgentOptions {
             num_iterations: Some(1),
             ..AgentOptions::default()
@@ -153,7 +153,7 @@ fn a_history_without_gpu_jobs_keeps_the_agent() {
 }
 
 #[test]
-fn elastic_jobs_start_a_search_for_sizes_in_place_of_an_earlier_one() {
+fn sizing_search_discards_the_trials_of_another_history() {
     let folder = tempfile::tempdir().unwrap();
     let trials = folder.path().join("costs-0.txt");
     std::fs::write(&trials, "another history\n").unwrap();
@@ -166,11 +166,11 @@ fn elastic_jobs_start_a_search_for_sizes_in_place_of_an_earlier_one() {
 }
 
 #[test]
-fn too_short_a_history_is_refused() {
+fn a_short_history_is_refused() {
     let output = train(tempfile::tempdir().unwrap().path(), 1, CLUSTER, "");
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        !output.status.success() && said.contains("20 jobs have finished"),
-        "{said}"
+        !output.status.success() && stderr.contains("20 jobs have finished"),
+        "{stderr}"
     );
 }

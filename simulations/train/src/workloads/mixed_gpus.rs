@@ -1,4 +1,4 @@
-//! Recorded arrivals on clusters whose GPUs differ, which placement is measured on.
+//! Recorded arrivals on clusters with several GPU models, for the placement benchmarks.
 
 use std::sync::Arc;
 
@@ -10,34 +10,33 @@ use berth_world::workload_sim::{
     JobTruth, RecordedEnd, RecordedRun, SimCluster, SimSettings, TraceJob, WorkloadTrace,
 };
 
-use crate::recorded::{DAY_MS, faster};
+use crate::workloads::recorded::{DAY_MS, scale_arrival_rate};
 
-/// Nodes of each model, and GPUs of each node.
-const NODES: usize = 5;
-const GPUS: u32 = 8;
-/// The largest job, and the longest.
+const NODES_PER_MODEL: usize = 5;
+const GPUS_PER_NODE: u32 = 8;
+/// Larger jobs are left out, and longer runtimes are capped.
 const MAX_GPUS: u32 = 16;
 const MAX_RUN_MS: u64 = 2 * DAY_MS;
 /// Standard deviation of the logarithm of a user's estimate around the true runtime.
 const ESTIMATE_SD: f64 = 1.5;
-/// Clocks of a throttled GPU: a little low, and so low that the health model warns.
+/// Clock speeds of a throttled GPU: slightly low, and low enough for the health model to warn.
 pub const THROTTLED_PERCENT: u32 = 85;
 pub(crate) const SUSPECT_PERCENT: u32 = 70;
 
-/// Nodes with the same GPU memory, five for each of these models, which register in this order.
+/// Returns a cluster with five nodes of each model, which register in the given order. All have the same GPU memory.
 pub fn cluster(models: &[&str]) -> SimCluster {
-    let models = models.iter().flat_map(|model| [model; NODES]);
+    let models = models.iter().flat_map(|model| [model; NODES_PER_MODEL]);
     SimCluster {
         nodes: models
             .enumerate()
-            .map(|(number, model)| gpu_node(number, model, GPUS))
+            .map(|(number, model)| gpu_node(number, model, GPUS_PER_NODE))
             .collect(),
         ..SimCluster::default()
     }
 }
 
-/// The `order`th of the six orders of three models.
-pub fn in_order<T: Copy>([a, b, c]: [T; 3], order: usize) -> [T; 3] {
+/// Returns one of the six permutations of three models.
+pub fn permutation<T: Copy>([a, b, c]: [T; 3], order: usize) -> [T; 3] {
     [
         [a, b, c],
         [a, c, b],
@@ -48,11 +47,11 @@ pub fn in_order<T: Copy>([a, b, c]: [T; 3], order: usize) -> [T; 3] {
     ][order % 6]
 }
 
-/// A job without a name, which asks for nothing but whole GPUs. Beyond one node, that is whole nodes.
+/// Returns an anonymous job that requests only whole GPUs. A job larger than one node requests whole nodes.
 pub fn job(number: usize, submit_ms: u64, gpus: u32, run_ms: u64) -> TraceJob {
-    let workers = gpus.div_ceil(GPUS);
+    let workers = gpus.div_ceil(GPUS_PER_NODE);
     let resources = WorkerResources {
-        milligpu: gpus.min(GPUS) * MILLI,
+        milligpu: gpus.min(GPUS_PER_NODE) * MILLI,
         ..WorkerResources::default()
     };
     let group = GroupSpec {
@@ -84,51 +83,52 @@ pub fn job(number: usize, submit_ms: u64, gpus: u32, run_ms: u64) -> TraceJob {
     }
 }
 
-/// These jobs, which save every half hour, on this cluster.
-pub fn plain(cluster: SimCluster, jobs: Vec<TraceJob>, seed: u64) -> SimSettings {
-    let mut setting = SimSettings::new(
+/// Returns settings with the default stop costs, under which jobs checkpoint every half hour.
+pub fn default_settings(cluster: SimCluster, jobs: Vec<TraceJob>, seed: u64) -> SimSettings {
+    let mut settings = SimSettings::new(
         Arc::new(cluster),
         Arc::new(WorkloadTrace {
             name: String::new(),
             jobs,
         }),
     );
-    setting.overheads = StopCosts::default().overheads();
-    setting.seed = seed;
-    setting
+    settings.overheads = StopCosts::default().overheads();
+    settings.seed = seed;
+    settings
 }
 
-/// About `count` of these arrivals, each with its time, GPUs and runtime, spaced so that they ask for `load` of the cluster's GPU time.
-pub fn setting(
+/// Samples about `count` of the [`arrivals`], and spaces them so that they request the fraction `load` of the cluster's
+/// GPU time.
+pub fn sampled_settings(
     cluster: SimCluster,
     mut arrivals: Vec<(u64, u32, u64)>,
     count: usize,
     load: f64,
     seed: u64,
 ) -> SimSettings {
-    let mut random = ScalingRng::new(seed, 13);
+    let mut rng = ScalingRng::new(seed, 13);
     arrivals.retain(|(_, gpus, run_ms)| (1..=MAX_GPUS).contains(gpus) && *run_ms > 0);
     let share = count as f64 / arrivals.len() as f64;
-    arrivals.retain(|_| random.uniform() < share);
+    arrivals.retain(|_| rng.uniform() < share);
     let mut jobs = Vec::new();
     let mut milligpu_ms = 0.0;
     for (number, (submit_ms, gpus, run_ms)) in arrivals.into_iter().enumerate() {
         let run_ms = run_ms.min(MAX_RUN_MS);
         let mut job = job(number, submit_ms, gpus, run_ms);
-        let estimate_ms = run_ms as f64 * (ESTIMATE_SD * random.normal()).exp();
+        let estimate_ms = run_ms as f64 * (ESTIMATE_SD * rng.normal()).exp();
         Arc::make_mut(&mut job.spec).expected_ms = (estimate_ms as u64).clamp(1_000, MAX_RUN_MS);
         milligpu_ms += (job.spec.min_milligpu() * run_ms) as f64;
         jobs.push(job);
     }
     let span_ms = jobs.last().map_or(1, |job| job.submit_ms.max(1)) as f64;
-    let jobs = faster(
+    let jobs = scale_arrival_rate(
         jobs,
         load * cluster.milligpu() as f64 * span_ms / milligpu_ms.max(1.0),
     );
-    plain(cluster, jobs, seed)
+    default_settings(cluster, jobs, seed)
 }
 
-/// The arrivals of recorded jobs.
+/// Returns the submit time, GPU count and runtime of each fixed-size job.
 pub fn arrivals(jobs: &[TraceJob]) -> Vec<(u64, u32, u64)> {
     let arrival = |job: &TraceJob| match job.truth {
         JobTruth::Rigid(rigid) => Some((

@@ -1,48 +1,40 @@
-//! Scalars over time in the format that TensorBoard reads.
+//! Writes scalars to TensorBoard event files.
 //!
-//! Source: `tensorflow/core/lib/io/record_writer.h` and `tensorflow/core/util/event.proto`: records of length, its
-//! checksum, data, its checksum; each one an `Event` message. The few fields needed are written by hand.
+//! Source: `tensorflow/core/lib/io/record_writer.h` and `tensorflow/core/util/event.proto`. A record holds a length,
+//! its checksum, an `Event` message and its checksum. The few fields that are needed are encoded by hand.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// An event file. What is written is on disk at once, so that it can be watched.
+/// Writes are unbuffered, so that TensorBoard can follow a run.
 #[derive(Debug)]
-pub struct Events(File);
+pub struct EventWriter(File);
 
-impl Events {
-    /// A new file in this folder.
-    ///
-    /// # Errors
-    /// If it cannot be written.
-    pub fn create(folder: &Path) -> std::io::Result<Self> {
+impl EventWriter {
+    pub fn create(dir: &Path) -> std::io::Result<Self> {
         let now_s = now_s();
         let name = format!("events.out.tfevents.{now_s:.0}.berth-train");
         let file = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(folder.join(name))?;
+            .open(dir.join(name))?;
         let mut events = Self(file);
-        let mut event = double(1, now_s);
-        event.extend(bytes(3, b"brain.Event:2"));
+        let mut event = double_field(1, now_s);
+        event.extend(bytes_field(3, b"brain.Event:2"));
         events.0.write_all(&record(&event))?;
         Ok(events)
     }
 
-    /// Adds a value at a step.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn scalar(&mut self, step: u64, tag: &str, value: f64) -> std::io::Result<()> {
-        let mut scalar = bytes(1, tag.as_bytes());
+        let mut scalar = bytes_field(1, tag.as_bytes());
         scalar.push(2 << 3 | 5);
         scalar.extend((value as f32).to_le_bytes());
-        let mut event = double(1, now_s());
+        let mut event = double_field(1, now_s());
         event.push(2 << 3);
         event.extend(varint(step));
-        event.extend(bytes(5, &bytes(1, &scalar)));
+        event.extend(bytes_field(5, &bytes_field(1, &scalar)));
         self.0.write_all(&record(&event))
     }
 }
@@ -53,13 +45,13 @@ fn now_s() -> f64 {
         .map_or(0.0, |since| since.as_secs_f64())
 }
 
-fn double(field: u8, value: f64) -> Vec<u8> {
+fn double_field(field: u8, value: f64) -> Vec<u8> {
     let mut message = vec![field << 3 | 1];
     message.extend(value.to_le_bytes());
     message
 }
 
-fn bytes(field: u8, value: &[u8]) -> Vec<u8> {
+fn bytes_field(field: u8, value: &[u8]) -> Vec<u8> {
     let mut message = vec![field << 3 | 2];
     message.extend(varint(value.len() as u64));
     message.extend(value);
@@ -79,18 +71,18 @@ fn varint(mut value: u64) -> Vec<u8> {
 fn record(data: &[u8]) -> Vec<u8> {
     let length = (data.len() as u64).to_le_bytes();
     let mut record = length.to_vec();
-    record.extend(masked(&length).to_le_bytes());
+    record.extend(masked_crc(&length).to_le_bytes());
     record.extend(data);
-    record.extend(masked(data).to_le_bytes());
+    record.extend(masked_crc(data).to_le_bytes());
     record
 }
 
-/// The checksum, so changed that one of data with a checksum in it is no weaker.
-fn masked(data: &[u8]) -> u32 {
+/// Masks the CRC, so that it stays strong for data that itself contains CRCs.
+fn masked_crc(data: &[u8]) -> u32 {
     crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// Castagnoli's cyclic redundancy check, bit by bit: there is little to check.
+/// Computes the Castagnoli CRC bit by bit, which is fast enough for these small records.
 fn crc32c(data: &[u8]) -> u32 {
     let shift = |crc: u32| {
         if crc & 1 == 1 {
@@ -108,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_castagnolis() {
+    fn crc32c_matches_the_test_vectors() {
         // RFC 3720, appendix B.4.
         assert_eq!(crc32c(&[0; 32]), 0x8a91_36aa);
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
@@ -116,12 +108,10 @@ mod tests {
 
     #[test]
     fn a_scalar_is_an_event_message() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut events = Events::create(folder.path()).expect("it can be written");
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let mut events = EventWriter::create(dir.path()).expect("it can be written");
         events.scalar(300, "cost", 0.5).expect("it can be written");
-        let file = std::fs::read_dir(folder.path())
-            .expect("it is there")
-            .next();
+        let file = std::fs::read_dir(dir.path()).expect("it is there").next();
         let file = std::fs::read(file.expect("one file").expect("readable").path());
         let file = file.expect("it is there");
         let first = u64::from_le_bytes(*file.first_chunk().expect("a length")) as usize;
