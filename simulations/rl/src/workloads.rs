@@ -22,6 +22,8 @@ use crate::{DAY_S, HOUR_S, millis};
 pub const FIRST_VALIDATION: u64 = 1_000_000;
 pub const FIRST_TEST: u64 = 2_000_000;
 const RNG_STREAM: u64 = 17;
+/// During a flood, such as a parameter sweep, the gaps between submissions shrink by this factor.
+const FLOOD_PACE: f64 = 0.02;
 /// Standard deviation of the logarithm of a job's speed around that of its family.
 const JOB_SPEED_SD: f64 = 0.05;
 
@@ -129,7 +131,7 @@ fn draw_cluster(fleet: &[(&str, f64)], node_gpus: u32, rng: &mut ScalingRng) -> 
     let gpus = if rng.index(8) == 0 {
         rng.log_uniform(8.0, 56.0)
     } else {
-        rng.log_uniform(56.0, 220.0)
+        rng.log_uniform(64.0, 280.0)
     };
     let nodes_per_model = gpus / f64::from(node_gpus) / fleet.len() as f64;
     let first = rng.index(fleet.len());
@@ -155,7 +157,7 @@ fn draw_jobs(number: u64, gpus: u32, rng: &mut ScalingRng) -> Vec<GeneratedJob> 
         PublishedTrace::Philly,
         PublishedTrace::Pai,
     ][rng.index(4)];
-    let max_run_ms = millis(rng.log_uniform(1.0, 4.0) * DAY_S);
+    let max_run_ms = millis(rng.log_uniform(1.0, 6.0) * DAY_S);
     // Thinning makes the bursts smaller, and the families more numerous.
     let kept_share = rng.log_uniform(0.2, 0.8);
     let max_gpus = (gpus / [2, 4, 6, 8][rng.index(4)])
@@ -174,8 +176,8 @@ fn draw_jobs(number: u64, gpus: u32, rng: &mut ScalingRng) -> Vec<GeneratedJob> 
     jobs.retain(|_| rng.uniform() < kept_share);
     let size_exponent = between(0.0, 0.5, rng);
     let stretch = rng.log_uniform(1.0, 2.5);
-    // In half of the workloads, a name tells nothing about a job's size or runtime.
-    let random_families = (rng.index(2) == 0).then(|| rng.log_uniform(12.0, 100.0));
+    // In most workloads, a name tells nothing about a job's size or runtime.
+    let random_families = (rng.index(3) > 0).then(|| rng.log_uniform(12.0, 100.0));
     let users = [1, 8, 60, 60][rng.index(4)];
     for job in &mut jobs {
         // PAI's smallest request is a quarter of a GPU.
@@ -196,12 +198,17 @@ fn draw_jobs(number: u64, gpus: u32, rng: &mut ScalingRng) -> Vec<GeneratedJob> 
 /// Spaces the jobs so that they keep `busy_gpus` busy on average, with busier and quieter stretches.
 fn set_load(jobs: &mut [GeneratedJob], busy_gpus: f64, rng: &mut ScalingRng) {
     let unevenness = between(0.0, 0.6, rng);
+    let flood_share = [0.0, 0.0, 0.15][rng.index(3)];
     let mut pace = 1.0;
     let mut previous_ms = 0;
     let mut clock_ms = 0.0;
     for job in jobs.iter_mut() {
         if rng.index(100) == 0 {
-            pace = (unevenness * rng.normal()).exp();
+            pace = if rng.uniform() < flood_share {
+                FLOOD_PACE
+            } else {
+                (unevenness * rng.normal()).exp()
+            };
         }
         clock_ms += pace * (job.submit_ms - previous_ms) as f64;
         previous_ms = std::mem::replace(&mut job.submit_ms, clock_ms as u64);

@@ -141,7 +141,7 @@ impl LeanCluster<'_> {
                 self.pass_over(index);
                 continue;
             }
-            if has_yielded {
+            if has_yielded && self.decision.is_wait_a_yield() {
                 self.decision.permit = WaitPermit::None;
             }
             let offers = &self.decision.offers;
@@ -192,11 +192,19 @@ impl LeanCluster<'_> {
     /// Leaves the next job pending, with a reservation on the models that it wants.
     fn pass_over(&mut self, index: usize) {
         self.round.queue.pop();
-        let pending = &self.pending[index];
+        let pending = self.pending[index];
         let job = &self.episode.jobs[pending.id];
         let mut wanted = job.models - pending.slow_models;
         if self.now_s < pending.declined_until_s && self.free.fits(job, job.models) {
-            self.round.declined += 1;
+            // The count matters only in a long queue, and excludes the jobs that a reservation keeps waiting.
+            if self.pending.len() > 2 * MAX_DECLINED
+                && self.round.declined < 2 * MAX_DECLINED
+                && self
+                    .unreserved_gpus(index)
+                    .is_none_or(|free| free.fits(job, job.models))
+            {
+                self.round.declined += 1;
+            }
             if pending.awaited_models.is_empty() {
                 self.round.awaiting_health_gpus += job.gpus;
             }
