@@ -1,11 +1,10 @@
 //! Asks the agent's network for a decision, and keeps what the guard needs to check and explain it.
 
 use berth_placement::features::{CONTEXT_NAMES, OFFER_NAMES};
-use berth_placement::{Action, AgentNetwork, Decision, Observation, OfferKind, PlacementRule};
+use berth_placement::{Action, AgentNetwork, Decision, Observation, PlacementRule};
 use berth_types::PolicyFeature;
 
 use crate::learned::explain::contributions;
-use crate::learned::ranking::is_short;
 
 /// A start is a blunder if its log cost exceeds that of another offer by this much, and the job loses `BLUNDER_LOSS_S`.
 const BLUNDER_LOG_COST: f64 = 1.5;
@@ -34,7 +33,7 @@ impl AgentChoice {
         let action = observation.resolve(network.greedy_action(&observation));
         let is_blunder = match action {
             Action::Start(chosen) => has_far_better_offer(rule, decision, &observation, chosen),
-            Action::Wait => is_pointless_wait(decision, &observation),
+            Action::Wait => false,
         };
         Some(Self {
             action,
@@ -78,17 +77,4 @@ fn has_far_better_offer(
             && chosen.cost > other.cost + BLUNDER_LOG_COST
             && chosen.expected_s > other.expected_s + BLUNDER_LOSS_S
     })
-}
-
-/// A short job that declines healthy GPUs of its best model gains nothing, and saves others little.
-fn is_pointless_wait(decision: &Decision, observation: &Observation) -> bool {
-    let Action::Start(by_rule) = observation.resolve(observation.rule_action) else {
-        return false;
-    };
-    let offer = &decision.offers[by_rule];
-    offer.kind == OfferKind::Free
-        && offer.speed_factor == 1.0
-        && offer.hazard == 0.0
-        && decision.speed_on(offer.models).log >= decision.best_log_speed()
-        && is_short(decision.job.gpus, decision.job.remaining_s)
 }

@@ -1,14 +1,14 @@
 //! Records what the agent chooses in the guard's dry run. The ordering phase cannot tell, since only the planner offers
 //! slow models and knows the reservations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{
     Job, PlacementCandidates, PlacementChoice, PlacementScorer, Plan, SuspectHardware,
 };
-use berth_types::{JobId, NodeId, TaskPlacement};
+use berth_types::{JobId, TaskPlacement};
 
 use super::{AgentChoice, LearnedPlacer, ScoredPlacement};
 use crate::learned::OrderDecision;
@@ -45,35 +45,22 @@ impl ChoiceRecorder {
     /// Returns the choices that `plan` follows, and forgets all others.
     pub(crate) fn take_followed(&self, plan: &Plan) -> BTreeMap<JobId, AgentChoice> {
         let mut started = BTreeMap::new();
-        let mut taken_gpus = BTreeSet::new();
         for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
             started.insert(start.job, &start.placements);
-            taken_gpus.extend(gpus_of(&start.placements));
         }
         let recorded = std::mem::take(&mut *self.latest());
         let mut followed = BTreeMap::new();
-        for (job, RecordedChoice { mut agent, tasks }) in recorded {
+        for (job, RecordedChoice { agent, tasks }) in recorded {
             let is_followed = match started.get(&job) {
                 Some(placements) => !agent.waits() && **placements == tasks,
                 None => agent.waits() && plan.declined.contains(&job),
             };
-            if !is_followed {
-                continue;
+            if is_followed {
+                followed.insert(job, agent);
             }
-            // GPUs that go to another job do not idle.
-            if agent.waits() && gpus_of(&tasks).any(|gpu| taken_gpus.contains(&gpu)) {
-                agent.is_blunder = false;
-            }
-            followed.insert(job, agent);
         }
         followed
     }
-}
-
-fn gpus_of(tasks: &[TaskPlacement]) -> impl Iterator<Item = (NodeId, u16)> {
-    tasks
-        .iter()
-        .flat_map(|task| task.gpus.iter().map(move |share| (task.node, share.gpu)))
 }
 
 impl PlacementScorer for ChoiceRecorder {
