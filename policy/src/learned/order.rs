@@ -126,6 +126,8 @@ struct OrderingRound<'v, 'r> {
     preemptions: PreemptionRules<'v>,
     /// Jobs that fit, but wait for a better placement.
     declined: DeclinedJobs,
+    /// The jobs that have let the round's other jobs go first, in order.
+    yielded: Vec<&'v Job>,
     /// Total GPUs requested by the jobs that avoid slow models.
     gpus_awaiting_fast_models: f64,
     /// GPUs that running jobs free per second, by model. Computed lazily.
@@ -170,6 +172,7 @@ pub(super) fn decide(
 
     let mut round = OrderingRound::new(backlog, scratch, index, view, may_change, order);
     round.schedule_heads();
+    round.allocate_yielded();
     // Lift the exclusions that were set for the last pending job.
     round.scratch.exclude_reserved(view, NO_RESERVATIONS);
     for job in sharing {
@@ -237,6 +240,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             declined_preemptions: 0,
             preemptions: PreemptionRules::with_index(view, index),
             declined: DeclinedJobs::default(),
+            yielded: Vec::new(),
             gpus_awaiting_fast_models: 0.0,
             running_release_rates,
             started_release_rates: Vec::new(),
@@ -353,13 +357,39 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         })
     }
 
+    /// Returns the job's shape without the models that it avoids.
+    fn narrowed_shape(&mut self, job: &'v Job) -> ShapeId {
+        let shape = self.scratch.intern_shape(job);
+        match self.order.avoided_models.get(&job.id) {
+            Some(models) => self.scratch.avoiding(shape, models),
+            None => shape,
+        }
+    }
+
+    /// Sets aside the GPUs on which the planner will start the jobs that have yielded, so that no running job moves or
+    /// grows into them.
+    fn allocate_yielded(&mut self) {
+        for job in self.yielded.clone() {
+            let shape = self.narrowed_shape(job);
+            self.scratch.prepare_search(self.view, job, shape);
+            if self.is_within_limit(job)
+                && let Some(tightest) = self.scratch.fit_largest(shape)
+                && let Some(plan) = self.choose_placement(job, shape, tightest)
+            {
+                self.allocate(job, shape, &plan);
+                self.order.take_gpus(&plan.placed.tasks);
+                self.order.started.insert(job.id);
+            } else {
+                // A later round may let the job preempt or share.
+                self.wake_after(RECHECK_MS);
+            }
+        }
+    }
+
     /// Returns true if the job fits, with or without preemption, even if it then waits for a better placement.
     fn try_start(&mut self, head: &GroupHead<'v>) -> bool {
         let job = head.job;
-        let mut shape = self.scratch.intern_shape(job);
-        if let Some(models) = self.order.avoided_models.get(&job.id) {
-            shape = self.scratch.avoiding(shape, models);
-        }
+        let shape = self.narrowed_shape(job);
         let key = self.scratch.prepare_search(self.view, job, shape);
         if self.failed_requests.contains(&key) || !self.is_within_limit(job) {
             return false;

@@ -171,7 +171,7 @@ impl<'a> SchedulingRound<'a> {
         // The policy may have assumed that this job starts first.
         self.has_overruled = true;
         if yields {
-            self.declined.jobs.insert(job.id);
+            self.declined.add_yielded(job);
             self.yielded.push(job.id);
         } else if avoided_models.is_empty() {
             self.record_wait(job.id, WaitReason::new(WaitCode::Policy, reason));
@@ -185,17 +185,51 @@ impl<'a> SchedulingRound<'a> {
         true
     }
 
-    /// Tries the jobs that have let the others go first once more. This time they may not wait.
+    /// Tries the jobs that have let the others go first once more. They cannot yield again.
     pub(crate) fn start_yielded(&mut self, proposal: &Proposal) {
-        for id in self.yielded.clone() {
+        let view = self.view;
+        let mut jobs: Vec<&'a Job> = self
+            .yielded
+            .iter()
+            .map(|id| &*view.state.jobs[id])
+            .collect();
+        let mut served_users = BTreeSet::new();
+        while let Some(first) = jobs.first() {
             if self.is_budget_exhausted() {
                 self.plan.stats.truncated = true;
                 return;
             }
-            self.declined.jobs.remove(&id);
-            self.plan.declined.insert(id);
-            self.try_start(&StartRequest::any_size(id), proposal.backfill);
+            // The jobs were ordered before any of them counted towards its user's usage.
+            let next = if served_users.contains(&first.spec.user) {
+                self.next_by_fair_share(&jobs)
+            } else {
+                0
+            };
+            let job = jobs.remove(next);
+            self.declined.jobs.remove(&job.id);
+            self.plan.declined.insert(job.id);
+            self.start_unproposed(job, proposal);
+            if self.decided.contains(&job.id) {
+                served_users.insert(&job.spec.user);
+            }
         }
+    }
+
+    /// Returns the index of the job whose user has the lowest usage, within the first job's team queue.
+    fn next_by_fair_share(&mut self, jobs: &[&'a Job]) -> usize {
+        let state = &self.view.state;
+        let first = &jobs[0].spec;
+        if !state.has_fair_share(state.queue_name(first)) {
+            return 0;
+        }
+        let usage = &mut self.preemptions.usage;
+        (0..jobs.len())
+            .filter(|index| state.team_queue_of(&jobs[*index].spec) == state.team_queue_of(first))
+            .min_by_key(|index| {
+                let used = usage.for_job(&jobs[*index].spec);
+                used.past + used.current
+            })
+            .unwrap_or(0)
     }
 
     /// Records that a shape did not start under `mask`, so that the round does not repeat the search. `did_fit` is true
@@ -441,11 +475,14 @@ impl<'a> SchedulingRound<'a> {
         };
 
         let mut candidates = search.run(shape, found, scorer.suspects());
-        if !self.yielded.contains(&job.id) {
-            candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
-            candidates.may_avoid_models = self.may_decline_models(job);
-        }
+        candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
+        candidates.may_avoid_models = self.may_decline_models(job);
         let mut choice = scorer.choose(view, job, &candidates, self.limits.explain);
+        // A job yields only once. It may still wait if the others have left only GPUs that are too slow or too small.
+        if choice.yields && self.yielded.contains(&job.id) {
+            candidates.forbid_waiting();
+            choice = scorer.choose(view, job, &candidates, self.limits.explain);
+        }
         // The scorer belongs to the policy, so its answer is validated.
         if !candidates.may_avoid_models {
             choice.avoided_models.clear();

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_placement::AgentNetwork;
-use berth_placement::network::{HIDDEN_BIAS, OUTPUT_WEIGHT};
+use berth_placement::features::CONTEXT_NAMES;
+use berth_placement::network::{HIDDEN_BIAS, OUTPUT_WEIGHT, SKIP_WEIGHT};
 use berth_policy::learned::shipped;
 use berth_proto::v1::JobState;
 use serde_json::Value;
@@ -24,6 +25,9 @@ use crate::spec::{self, JobSpecExt};
 const GPUS: u32 = 1;
 const HISTORY_JOBS: usize = 80;
 const MIN_REPLAYED_JOBS: u64 = HISTORY_JOBS as u64 / 2;
+/// The short jobs must be few enough for all to yield in one round.
+const GANGS: usize = 15;
+const SHORT_JOBS_PER_GANG: usize = 4;
 /// Time for restarted masters to elect a leader. Without a leader, training is skipped.
 const ELECTION_WAIT: Duration = Duration::from_secs(12);
 
@@ -87,7 +91,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     cluster.start_master(leader)?;
 
     // A candidate that does worse on the history must be dropped, and leave the live policy unchanged.
-    run_jobs_beside_busy_gpu(cluster, &client).await?;
+    run_gangs_and_short_jobs(cluster, &client).await?;
     let verdict = submit_harmful_candidate(cluster).await?;
     ensure!(verdict["wins"] == false, "{verdict}");
     let summary = verdict["summary"].as_str().unwrap_or_default();
@@ -127,36 +131,40 @@ async fn schedule_training(cluster: &mut TestCluster, delay: Duration) -> anyhow
     cluster.wait_ready().await
 }
 
-/// Adds a GPU, and keeps one busy during more sample jobs. On an idle cluster, no weights can make a job wait.
-async fn run_jobs_beside_busy_gpu(
+/// Adds a node, and runs short jobs that compete with long gangs of both nodes.
+async fn run_gangs_and_short_jobs(
     cluster: &mut TestCluster,
     client: &TestClient,
 ) -> anyhow::Result<()> {
     cluster.add_agent().await?;
-    let done = cluster.dir().join("samples-done");
-    let script = format!("until [ -e '{}' ]; do sleep 0.2; done", done.display());
-    let holder = client
-        .submit(&spec::shell("holder", &script).gpus(GPUS))
-        .await?;
-    client
-        .wait_state(holder, JobState::Running, TIMEOUT)
-        .await?;
-    learned_order::run_sample_jobs(client, HISTORY_JOBS).await?;
-    std::fs::write(done, "")?;
-    client
-        .wait_state(holder, JobState::Completed, TIMEOUT)
-        .await?;
+    let gang = spec::shell("pretrain", "sleep 1.5").gpus(GPUS).workers(2);
+    let short = spec::shell("evaluate", "true").gpus(GPUS);
+    let mut jobs = Vec::new();
+    for _ in 0..GANGS {
+        jobs.push(client.submit(&gang).await?);
+        for _ in 0..SHORT_JOBS_PER_GANG {
+            jobs.push(client.submit(&short).await?);
+        }
+    }
+    for job in jobs {
+        client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    }
     Ok(())
 }
 
-/// Evaluates a candidate whose agent lets jobs wait whenever it may.
+/// Evaluates a candidate whose agent makes the short jobs yield to the gangs.
 async fn submit_harmful_candidate(cluster: &TestCluster) -> anyhow::Result<Value> {
     let mut artifact = shipped();
     artifact.card.version = "harmful".to_owned();
-    // Every offer scores below 0, which is the score of waiting.
+    let spans_nodes = CONTEXT_NAMES
+        .iter()
+        .position(|name| *name == "spans_nodes")
+        .context("no such feature")?;
+    // Only a gang's offers score above 0, which is the score of waiting.
     let agent = artifact.agent.insert(AgentNetwork::zeros());
     agent.parameters[HIDDEN_BIAS.start] = 1.0;
     agent.parameters[OUTPUT_WEIGHT.start] = -1.0;
+    agent.parameters[SKIP_WEIGHT.start + spans_nodes] = 2.0;
     let file = cluster.dir().join("harmful.safetensors");
     std::fs::write(&file, artifact.to_bytes())?;
     let file = file.display().to_string();

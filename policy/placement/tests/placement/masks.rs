@@ -62,17 +62,28 @@ fn every_wait_needs_its_permit_and_ends() {
 }
 
 #[test]
-fn best_gpus_cannot_be_declined_without_competition_or_on_an_idle_cluster() {
+fn best_gpus_can_only_be_yielded_and_only_under_competition() {
     let mut decision = offering(&[SLOW, FAST]);
     assert!(!can_be_made_to_wait(&decision));
     decision.load.pending_gpus = 100.0;
     decision.load.allocated = 0.0;
-    assert!(!can_be_made_to_wait(&decision));
+    assert!(can_be_made_to_wait(&decision) && decision.is_wait_a_yield());
+    assert!(!offering(&[SLOW]).is_wait_a_yield());
+}
+
+#[test]
+fn slower_offer_is_masked_on_an_idle_cluster_with_room_for_all() {
+    let mut decision = offering(&[SLOW, FAST]);
+    decision.load.allocated = 0.0;
+    assert_eq!(choice_of_slowest(&decision), Action::Start(FAST));
+    decision.load.pending_gpus = 100.0;
+    assert_eq!(choice_of_slowest(&decision), Action::Start(SLOW));
 }
 
 #[test]
 fn job_cannot_wait_for_a_model_that_it_would_never_get() {
-    let obstacles: [fn(&mut ModelState); 3] = [
+    let obstacles: [fn(&mut ModelState); 4] = [
+        |model| model.release_rate = 1.0 / YEAR_S,
         |model| model.is_awaitable = false,
         |model| model.release_rate = 0.0,
         |model| model.gpus = 1.0,

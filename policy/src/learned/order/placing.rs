@@ -108,9 +108,16 @@ impl<'v> OrderingRound<'v, '_> {
         }
 
         let explain = false;
-        let scored = placer.score(self.view, job, &candidates, explain);
+        let mut scored = placer.score(self.view, job, &candidates, explain);
+        if scored.choice.yields && self.yielded.iter().any(|other| other.id == job.id) {
+            candidates.forbid_waiting();
+            scored = placer.score(self.view, job, &candidates, explain);
+        }
         let chosen = candidates.placements.swap_remove(scored.choice.index);
-        if scored.choice.waits {
+        if scored.choice.yields {
+            self.declined.add_yielded(job);
+            self.yielded.push(job);
+        } else if scored.choice.waits {
             self.declined.add(job);
         } else if let Some(&first) = chosen.models.first()
             && let Some(model) = placer.model_index(&candidates.supply[first].model.name)

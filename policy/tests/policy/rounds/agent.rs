@@ -29,8 +29,24 @@ fn mixed_cluster(slow_model: &str, gpus: u16) -> LearnedHarness {
     harness
 }
 
+/// Like `mixed_cluster`, with further H100s that are in use. On an idle cluster, the agent has only the rule's offer.
+fn half_busy_cluster(slow_model: &str, gpus: u16) -> LearnedHarness {
+    let mut harness = with_nodes(&[(slow_model, 80, gpus), ("h100", 80, 3 * gpus)]);
+    harness.cluster.state.initial_version = RELEASE_0_5;
+    harness.policy = crate::policy(RULE);
+    for _ in 0..2 * gpus {
+        start(&mut harness, on_model("h100", job_of_hours(72, "load")));
+    }
+    harness
+}
+
+/// The job ends soon enough for any other to wait for it.
 fn occupy_fast_gpu(harness: &mut LearnedHarness) -> JobId {
-    start(harness, on_model("h100", job_of_hours(1, "holder")))
+    let spec = JobSpec {
+        expected_ms: 1_800_000,
+        ..user_job("ann", "holder")
+    };
+    start(harness, on_model("h100", spec))
 }
 
 fn prefers_slow_gpus() -> AgentNetwork {
@@ -114,7 +130,7 @@ fn agent_cannot_wait_for_a_faster_model_for_ever() {
 #[test]
 fn placement_reason_names_the_agent_only_where_it_departs_from_the_rule() {
     for (weight, node) in [(-1.0, SLOW), (1.0, FAST)] {
-        let mut harness = mixed_cluster("t4", 1);
+        let mut harness = half_busy_cluster("t4", 1);
         harness.set_agent(linear_agent(EAGER, &[("rule_choice", weight)]));
         let placed = probe(&mut harness, job_of_hours(1, "train"));
         assert_eq!(placed.node, node);
@@ -130,7 +146,7 @@ fn placement_reason_names_the_agent_only_where_it_departs_from_the_rule() {
 #[test]
 fn no_weights_risk_a_time_limit_on_a_slower_model() {
     for (time_limit_ms, node) in [(0, SLOW), (7_200_000, FAST)] {
-        let mut harness = mixed_cluster("t4", 1);
+        let mut harness = half_busy_cluster("t4", 1);
         harness.set_agent(prefers_slow_gpus());
         let spec = JobSpec {
             time_limit_ms,
@@ -142,8 +158,9 @@ fn no_weights_risk_a_time_limit_on_a_slower_model() {
 
 #[test]
 fn no_weights_start_a_job_on_too_little_memory() {
-    let mut harness = with_nodes(&[("a100", 24, 1), ("t4", 48, 1)]);
+    let mut harness = with_nodes(&[("a100", 24, 2), ("t4", 48, 1)]);
     harness.cluster.state.initial_version = RELEASE_0_5;
+    start(&mut harness, on_model("a100", job_of_hours(72, "load")));
     harness.set_agent(linear_agent(EAGER, &[("speed", 9.0)]));
     let first = start(&mut harness, on_model("t4", user_job("ann", "train")));
     report_peak_memory(&mut harness, first, 30);
@@ -159,7 +176,7 @@ fn no_weights_start_a_job_on_too_little_memory() {
 #[test]
 fn canary_agent_places_only_its_own_jobs() {
     // An A100 is fast enough for the guard to accept it.
-    let mut harness = mixed_cluster("a100", 2);
+    let mut harness = half_busy_cluster("a100", 2);
     let mode = PolicyMode::Canary(CanaryScope::Queue("trial".into()));
     roll_out(&mut harness, file_with(prefers_slow_gpus()), mode);
     let jobs = ["trial", "default"].map(|queue| {
@@ -181,7 +198,7 @@ fn guard_overrules_and_demotes_a_harmful_agent() {
         (prefers_slow_gpus(), FallbackReason::Regret),
         (linear_agent(f32::NAN, &[]), FallbackReason::NotFinite),
     ] {
-        let mut harness = mixed_cluster("t4", 1);
+        let mut harness = half_busy_cluster("t4", 1);
         roll_out(&mut harness, file_with(agent), PolicyMode::Live);
         harness.submit(job_of_hours(48, "long"));
         // The guard demotes a policy after five fallbacks.
@@ -277,19 +294,62 @@ fn guard_lets_a_short_job_try_a_slow_model_or_wait_for_a_fast_one() {
 }
 
 #[test]
-fn declining_the_best_gpus_is_a_blunder_only_if_they_stay_idle() {
-    for (agent, fallback) in [
-        (linear_agent(RELUCTANT, &[]), Some(FallbackReason::Regret)),
-        (linear_agent(0.0, &[("typical_runtime", 1.0)]), None),
-    ] {
+fn yielding_job_lets_another_go_first_and_is_no_blunder() {
+    // The brief job is first in the order. Nobody yields, only the brief job does, or both do.
+    for (bias, first) in [(EAGER, 0), (0.0, 1), (RELUCTANT, 0)] {
         let mut harness = LearnedHarness::new(&[2]);
         start(&mut harness, job_of_hours(1, "holder"));
+        let agent = linear_agent(bias, &[("typical_runtime", 1.0)]);
         roll_out(&mut harness, file_with(agent), PolicyMode::Live);
-        harness.submit(timed_job(1, 60));
-        harness.submit(job_of_hours(48, "long"));
+        let jobs = [timed_job(1, 60), job_of_hours(48, "long")].map(|spec| harness.submit(spec));
         let plan = harness.plan();
-        assert_eq!(plan.stats.starts, 1);
-        assert_eq!(plan.verdict.expect("a check is due").fallback, fallback);
+        assert_eq!(started_jobs(&plan), [jobs[first].0], "bias {bias}");
+        assert_eq!(plan.verdict.expect("a check is due").fallback, None);
+    }
+}
+
+#[test]
+fn agent_that_always_waits_fills_one_model_by_fair_share() {
+    let [eager, reluctant] = [EAGER, RELUCTANT].map(|bias| {
+        let mut harness = LearnedHarness::new(&[4]);
+        harness.set_agent(linear_agent(bias, &[]));
+        for user in ["ann", "bob"] {
+            for _ in 0..4 {
+                harness.submit(JobSpec {
+                    user: user.into(),
+                    ..job_of_hours(48, "long")
+                });
+            }
+        }
+        harness.advance_minutes(0)
+    });
+    assert_eq!(reluctant.len(), 4);
+    assert_eq!(reluctant, eager);
+}
+
+#[test]
+fn job_that_has_yielded_is_not_forced_onto_a_slow_model() {
+    let mut harness = mixed_cluster("t4", 2);
+    occupy_fast_gpu(&mut harness);
+    harness.set_agent(linear_agent(RELUCTANT, &[]));
+    for _ in 0..4 {
+        harness.submit(job_of_hours(48, "long"));
+    }
+    let plan = harness.plan();
+    assert_eq!(plan.stats.starts, 1);
+    assert_eq!(
+        plan.bundles[0].starts[0].placements[0].node,
+        NodeId(FAST + 1)
+    );
+}
+
+#[test]
+fn no_weights_pick_slow_gpus_on_an_idle_cluster() {
+    let contrary = [prefers_slow_gpus(), linear_agent(RELUCTANT, &[])];
+    for agent in (0..4).map(random_agent).chain(contrary) {
+        let mut harness = mixed_cluster("t4", 1);
+        harness.set_agent(agent);
+        assert_eq!(probe(&mut harness, job_of_hours(1, "train")).node, FAST);
     }
 }
 

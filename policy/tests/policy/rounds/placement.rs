@@ -186,6 +186,7 @@ fn every_fourth_short_job_tries_an_unmeasured_model_on_new_clusters() {
     ] {
         let mut harness = with_nodes(&[("h100", 80, 6), ("a100", 80, 2)]);
         harness.cluster.state.initial_version = version;
+        harness.policy = crate::policy("learned:weights=no");
         // An idle cluster has no need for its slower GPUs.
         for _ in 0..3 {
             start(&mut harness, on_model("h100", job_of_hours(72, "load")));

@@ -137,6 +137,11 @@ pub struct PlacementCandidates {
 }
 
 impl PlacementCandidates {
+    pub fn forbid_waiting(&mut self) {
+        self.waiting_ahead = None;
+        self.may_avoid_models = false;
+    }
+
     /// Returns the index that is chosen without a scorer: the tightest fit, or an equally good one on nodes with the
     /// job's datasets.
     pub fn default_choice(&self) -> usize {
@@ -198,6 +203,11 @@ impl DeclinedJobs {
             && may_avoid_models(view, job)
             && !view.state.is_overdue(job, view.now_ms);
         may_wait.then_some(self.milligpu)
+    }
+
+    /// A job that yields counts towards [`MAX_DECLINED`], but does not queue for better GPUs.
+    pub fn add_yielded(&mut self, job: &Job) {
+        self.jobs.insert(job.id);
     }
 
     pub fn add(&mut self, job: &Job) {
