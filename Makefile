@@ -49,7 +49,7 @@ demo: prerequisites ## train on real data while a leader and an agent are killed
 	@PATH="$(CURDIR)/$(VENV)/bin:$$PATH" VIRTUAL_ENV="$(CURDIR)/$(VENV)" "$${CARGO_TARGET_DIR:-target}/quick/demo"
 	@echo "$$(($$(date +%s) - $(BEGAN))) s in all, building included"
 
-train: libtorch ## train the placement agent by PPO on generated workloads, and compare it with the baselines; SEED=N
+train: libtorch ## train the placement agent by PPO on generated workloads, and compare it with the rule; SEED=N
 	@$(CARGO) build --locked --release -p berth-train --features torch
 	@train="$${CARGO_TARGET_DIR:-target}/release/berth-train"; out="$${CARGO_TARGET_DIR:-target}/train"; seed=$(or $(SEED),0); \
 	$$train ppo --backend torch --out "$$out" --seed $$seed && \

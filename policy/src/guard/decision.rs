@@ -20,7 +20,7 @@ use crate::learned::{
 
 /// A round is out of distribution if its features are further than this from the training mean, in standard deviations.
 const MAX_FEATURE_DISTANCE: f64 = 4.0;
-/// Fraction of the total utility that a single decision may lose.
+/// A single decision with a higher regret causes a fallback.
 const MAX_DECISION_REGRET: f64 = 0.1;
 /// Blunders count against at least this many jobs, so that a single one causes a fallback but no demotion.
 const MIN_BLUNDER_SAMPLE: usize = 5;

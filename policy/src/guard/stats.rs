@@ -10,7 +10,7 @@ const WINDOW: usize = 20;
 const MAX_FALLBACKS: usize = 5;
 /// Decisions needed before the mean regret is meaningful.
 const MIN_DECISIONS: usize = 10;
-/// A higher mean regret, as a fraction of the total utility, causes a demotion.
+/// A higher mean regret causes a demotion.
 const MAX_MEAN_REGRET: f64 = 0.03;
 
 /// The fallback, if any, and the regret of each recent decision.
@@ -54,7 +54,7 @@ impl GuardStats {
         let regret = self.mean_regret();
         (decisions >= MIN_DECISIONS && regret > MAX_MEAN_REGRET).then(|| {
             format!(
-                "the mean regret of its last {decisions} decisions is {:.1}% of total utility, above the limit of {:.0}%",
+                "the mean regret of its last {decisions} decisions is {:.1}%, above the limit of {:.0}%",
                 regret * 100.0,
                 MAX_MEAN_REGRET * 100.0
             )

@@ -252,7 +252,7 @@ pub struct PolicyStats {
     pub jobs: u64,
     /// The part of `jobs` on which the two policies disagreed.
     pub differing: u64,
-    /// The fraction of total utility lost, by the heuristic's estimate, averaged over recent decisions.
+    /// The share of utility lost or of jobs badly placed, by the heuristic's estimate, averaged over recent decisions.
     pub regret: f64,
 }
 

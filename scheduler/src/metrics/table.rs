@@ -58,5 +58,5 @@ metrics! {
     POLICY_DECISIONS = "berth_policy_decisions_total" [] "Decisions of the learned policy under this leader";
     POLICY_FALLBACKS = "berth_policy_fallbacks_total" [reason] "Decisions of the learned policy that fell back to the configured policy, by reason";
     POLICY_DIFFERING_JOBS = "berth_policy_differing_jobs_total" [] "Jobs about which the learned and the configured policy did not agree";
-    POLICY_REGRET = "berth_policy_regret" [] "Mean regret of the learned policy's recent decisions, as a fraction of total utility";
+    POLICY_REGRET = "berth_policy_regret" [] "Mean regret of the learned policy's recent decisions: the share of utility lost or of jobs badly placed";
 }

@@ -212,7 +212,7 @@ fn decision_stats_text(printer: &OutputPrinter, policy: &PolicyView) -> String {
                 "{jobs} to start, stop or change, {differing} of them decided differently by the baseline"
             ),
         ),
-        ("regret", format!("{:.1}% of total utility", regret * 100.0)),
+        ("regret", format!("{:.1}%", regret * 100.0)),
     ]);
     if fallback_count > 0 {
         let rows = fallbacks.iter();
