@@ -52,10 +52,16 @@ pub fn generated(number: u64) -> SimSettings {
     let cluster = draw_cluster(fleet, node_gpus, rng);
     let gpus = cluster.nodes.len() as u32 * node_gpus;
     let mut jobs = draw_jobs(number, gpus, rng);
+    let has_wide_gangs = node_gpus == 1 && rng.index(3) > 0;
+    if has_wide_gangs {
+        for job in jobs.iter_mut().filter(|job| job.milligpu > MILLI) {
+            job.milligpu = (3 * job.milligpu).min(gpus * 3 / 4 * MILLI);
+        }
+    }
     // Jobs run faster than recorded where they can choose a model, so mixed clusters take more.
-    // A few long jobs are enough to overload a small cluster.
-    let load = if rng.index(12) == 0 || gpus < 48 {
-        between(0.1, 0.6, rng)
+    // A few long or wide jobs are enough to overload a cluster.
+    let load = if rng.index(12) == 0 || gpus < 48 || has_wide_gangs {
+        between(0.2, 0.6, rng)
     } else if fleet.len() > 1 {
         between(0.55, 0.95, rng)
     } else {
