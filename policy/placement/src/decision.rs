@@ -103,6 +103,8 @@ pub struct ClusterLoad {
     pub pending_jobs: f64,
     /// Pending jobs that a later submission has overtaken.
     pub overtaken_jobs: f64,
+    /// True if the pending jobs belong to several users, queues or teams. Fair share then decides who goes first.
+    pub has_competing_users: bool,
     pub arrivals: ArrivalRates,
 }
 
@@ -245,15 +247,17 @@ impl Decision {
         }
         let could_pay_off = if self.is_wait_a_yield() {
             let free_gpus: f64 = self.models.iter().map(|model| model.free).sum();
-            self.load.pending_gpus > free_gpus && job.waited_s < MAX_YIELD_S
+            !self.load.has_competing_users
+                && self.load.pending_gpus > free_gpus
+                && job.waited_s < MAX_YIELD_S
         } else {
             is_patient && self.load.allocated > 0.0
         };
         self.permit == WaitPermit::Any && could_pay_off
     }
 
-    /// True if no better GPUs could come. Waiting then only lets the round's other jobs go first, and the job still
-    /// starts if they leave room. So no weights can leave the best GPUs idle.
+    /// True if no better GPUs could come. Waiting then only lets the user's other jobs go first, and the job still
+    /// starts if they leave room.
     pub fn is_wait_a_yield(&self) -> bool {
         self.awaited_models().is_empty()
             && self.offers.iter().any(|offer| offer.speed_factor == 1.0)

@@ -346,7 +346,9 @@ impl LearnedPolicy {
             avoided_models: order.avoided_models.clone(),
             scorer: order
                 .placer
-                .clone()
+                .as_ref()
+                .filter(|placer| placer.chooses_free_gpus())
+                .cloned()
                 .map(|placer| Arc::new(placer) as Arc<dyn PlacementScorer>),
             ..Proposal::default()
         }

@@ -109,6 +109,11 @@ impl LearnedPlacer {
         self.config.mode == PlacementMode::Fastest
     }
 
+    /// False if every job that fits gets the tightest fit, so that only preemption and sharing are left to decide.
+    pub(super) fn chooses_free_gpus(&self) -> bool {
+        self.gpus_differ || !self.load.has_competing_users
+    }
+
     pub(super) fn moves_jobs(&self) -> bool {
         self.gpus_differ && !self.is_baseline()
     }

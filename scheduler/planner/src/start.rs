@@ -187,49 +187,14 @@ impl<'a> SchedulingRound<'a> {
 
     /// Tries the jobs that have let the others go first once more. They cannot yield again.
     pub(crate) fn start_yielded(&mut self, proposal: &Proposal) {
-        let view = self.view;
-        let mut jobs: Vec<&'a Job> = self
-            .yielded
-            .iter()
-            .map(|id| &*view.state.jobs[id])
-            .collect();
-        let mut served_users = BTreeSet::new();
-        while let Some(first) = jobs.first() {
+        for id in self.yielded.clone() {
             if self.is_budget_exhausted() {
                 self.plan.stats.truncated = true;
                 return;
             }
-            // The jobs were ordered before any of them counted towards its user's usage.
-            let next = if served_users.contains(&first.spec.user) {
-                self.next_by_fair_share(&jobs)
-            } else {
-                0
-            };
-            let job = jobs.remove(next);
-            self.declined.jobs.remove(&job.id);
-            self.plan.declined.insert(job.id);
-            self.start_unproposed(job, proposal);
-            if self.decided.contains(&job.id) {
-                served_users.insert(&job.spec.user);
-            }
+            self.declined.jobs.remove(&id);
+            self.start_unproposed(&self.view.state.jobs[&id], proposal);
         }
-    }
-
-    /// Returns the index of the job whose user has the lowest usage, within the first job's team queue.
-    fn next_by_fair_share(&mut self, jobs: &[&'a Job]) -> usize {
-        let state = &self.view.state;
-        let first = &jobs[0].spec;
-        if !state.has_fair_share(state.queue_name(first)) {
-            return 0;
-        }
-        let usage = &mut self.preemptions.usage;
-        (0..jobs.len())
-            .filter(|index| state.team_queue_of(&jobs[*index].spec) == state.team_queue_of(first))
-            .min_by_key(|index| {
-                let used = usage.for_job(&jobs[*index].spec);
-                used.past + used.current
-            })
-            .unwrap_or(0)
     }
 
     /// Records that a shape did not start under `mask`, so that the round does not repeat the search. `did_fit` is true

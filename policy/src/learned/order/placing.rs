@@ -88,7 +88,11 @@ impl<'v> OrderingRound<'v, '_> {
         if duration::requested_milligpu(job) == 0 {
             return Some(tightest);
         }
-        let Some(mut placer) = self.order.placer.take() else {
+        let Some(mut placer) = self
+            .order
+            .placer
+            .take_if(|placer| placer.chooses_free_gpus())
+        else {
             return Some(tightest);
         };
         let mut candidates =

@@ -24,6 +24,7 @@ pub(super) const MAX_REPORTED: usize = 40;
 const MAX_SPEED_ROWS: usize = 4 * MAX_REPORTED;
 /// A report is written again after this many milliseconds for each of its bytes, which bounds its share of the log.
 const REPORT_MS_PER_BYTE: u64 = 4;
+const MAX_COMPARED_REQUESTS: usize = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::learned) struct PlacementMeasurements {
@@ -174,6 +175,7 @@ impl PlacementMeasurements {
                 pending_gpus: waiting_milligpu as f64 / f64::from(MILLI),
                 pending_jobs: state.pending.len() as f64,
                 overtaken_jobs: state.overtaken.len() as f64,
+                has_competing_users: has_competing_users(state),
                 arrivals: self.arrivals.rates(),
             },
             may_probe: state.initial_version >= berth_types::cluster_version::RELEASE_0_5,
@@ -234,6 +236,16 @@ impl PlacementMeasurements {
         self.last_report = stored.map(|(_, bytes)| bytes.to_vec()).unwrap_or_default();
         self.next_report_ms = 0;
     }
+}
+
+/// With very many different requests, this assumes so instead of reading them all.
+fn has_competing_users(state: &State) -> bool {
+    let mut owners = state
+        .request_groups
+        .keys()
+        .map(|request| (&request.spec().user, request.team_queue()));
+    let first = owners.next();
+    state.request_groups.len() > MAX_COMPARED_REQUESTS || owners.any(|owner| Some(owner) != first)
 }
 
 /// The cluster's GPU models, each with the most memory that it comes with.

@@ -164,7 +164,8 @@ pub struct PlacementChoice {
     pub waits: bool,
     /// If the job waits and this is not empty, it queues for the other models like a job that does not fit.
     pub avoided_models: Vec<GpuModel>,
-    /// True if the job waits only for the end of the round, and then starts if the other jobs have left room.
+    /// True if the job waits only for the end of the round, and then starts if the other jobs have left room. This
+    /// would override fair share, so it is only for rounds in which all pending jobs have the same user.
     pub yields: bool,
     /// The alternatives and the deciding measurements, if an explanation was requested.
     pub reason: String,

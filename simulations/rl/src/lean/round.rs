@@ -77,6 +77,10 @@ impl LeanCluster<'_> {
                 .iter()
                 .filter(|pending| pending.fifo_start_s.is_some())
                 .count() as f64,
+            has_competing_users: self
+                .pending
+                .windows(2)
+                .any(|pair| episode.jobs[pair[0].id].user != episode.jobs[pair[1].id].user),
             arrivals: self.arrivals.rates(),
         };
         self.rank_pending();
