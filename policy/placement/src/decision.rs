@@ -4,6 +4,8 @@ use crate::{ArrivalRates, HOUR_S, ModelSet};
 
 /// A job that has waited this long no longer lets others go first.
 const MAX_YIELD_S: f64 = 2.0 * HOUR_S;
+/// The planner lets only this many jobs of a round wait. In a longer queue, an array's later elements would start first.
+const MAX_YIELDING_JOBS: f64 = 64.0;
 /// A job waits for better GPUs for at most `MAX_YIELD_S` plus this multiple of its mean runtime, and only if
 /// the wait is predicted to be about as short. Neither applies if the rule finds every offer too slow.
 const MAX_WAIT_RUNTIMES: f64 = 2.0;
@@ -248,6 +250,7 @@ impl Decision {
         let could_pay_off = if self.is_wait_a_yield() {
             let free_gpus: f64 = self.models.iter().map(|model| model.free).sum();
             !self.load.has_competing_users
+                && self.load.pending_jobs <= MAX_YIELDING_JOBS
                 && self.load.pending_gpus > free_gpus
                 && job.waited_s < MAX_YIELD_S
         } else {

@@ -60,7 +60,7 @@ pub struct Hyperparameters {
 impl Default for Hyperparameters {
     fn default() -> Self {
         Self {
-            num_iterations: 600,
+            num_iterations: 700,
             num_envs: 8,
             update_epochs: 1,
             learning_rate: 0.008,

@@ -27,6 +27,8 @@ const COST_UNIT: f64 = 0.015;
 const VALUE_STRIDE: usize = 2;
 /// Departing from the rule's order rarely gains much, and surprises users, so it costs this multiple of `rule_coef`.
 const ORDER_DEPARTURE_COST: f32 = 10.0;
+/// Below this size, departures cost more in proportion, since each decision is a larger part of the whole.
+const SMALL_CLUSTER_GPUS: f64 = 128.0;
 /// An action that was less surprising than this is kept only by chance, and then weighs more. Its gradient is tiny.
 const MIN_SURPRISE: f32 = 0.2;
 
@@ -164,7 +166,7 @@ impl Sampler<'_> {
             let departure_cost = if cluster.decides_only_order() {
                 ORDER_DEPARTURE_COST
             } else {
-                1.0
+                (SMALL_CLUSTER_GPUS / cluster.episode.gpus).max(1.0) as f32
             };
             cluster.act(&observation, action);
             self.rollouts.decisions += 1;

@@ -59,8 +59,8 @@ pub fn generated(number: u64) -> SimSettings {
         }
     }
     // Jobs run faster than recorded where they can choose a model, so mixed clusters take more.
-    // A few long or wide jobs are enough to overload a cluster.
-    let load = if rng.index(12) == 0 || gpus < 48 || has_wide_gangs {
+    // A few wide jobs are enough to overload a cluster.
+    let load = if rng.index(12) == 0 || has_wide_gangs {
         between(0.2, 0.6, rng)
     } else if fleet.len() > 1 {
         between(0.55, 0.95, rng)
@@ -88,6 +88,7 @@ pub fn generated(number: u64) -> SimSettings {
     };
     if rng.index(4) == 0 {
         add_gpu_faults(&mut settings, between(50.0, 90.0, rng) as u32);
+        settings.faults.default.degrades_every_ms = millis(rng.log_uniform(6.0, 30.0) * DAY_S);
     }
     if rng.index(16) == 0 {
         settings
@@ -134,7 +135,7 @@ fn between(low: f64, high: f64, rng: &mut ScalingRng) -> f64 {
 }
 
 fn draw_cluster(fleet: &[(&str, f64)], node_gpus: u32, rng: &mut ScalingRng) -> SimCluster {
-    let gpus = if rng.index(8) == 0 {
+    let gpus = if rng.index(3) == 0 {
         rng.log_uniform(8.0, 56.0)
     } else {
         rng.log_uniform(64.0, 280.0)
@@ -163,7 +164,9 @@ fn draw_jobs(number: u64, gpus: u32, rng: &mut ScalingRng) -> Vec<GeneratedJob> 
         PublishedTrace::Philly,
         PublishedTrace::Pai,
     ][rng.index(4)];
-    let max_run_ms = millis(rng.log_uniform(1.0, 6.0) * DAY_S);
+    // Jobs of many days would keep a small cluster overloaded.
+    let max_run_ms =
+        millis(rng.log_uniform(1.0, 6.0) * DAY_S * (f64::from(gpus) / 64.0).min(1.0).powf(1.5));
     // Thinning makes the bursts smaller, and the families more numerous.
     let kept_share = rng.log_uniform(0.2, 0.8);
     let max_gpus = (gpus / [2, 4, 6, 8][rng.index(4)])
@@ -171,7 +174,7 @@ fn draw_jobs(number: u64, gpus: u32, rng: &mut ScalingRng) -> Vec<GeneratedJob> 
         .min(gpus / 2)
         .max(2);
     let mut jobs = generate(&GeneratorConfig {
-        jobs: (f64::from(1_000 + 12 * gpus) / kept_share) as u64,
+        jobs: (f64::from(600 + 15 * gpus) / kept_share) as u64,
         seed: number,
         days: 7.0,
         like,

@@ -404,17 +404,17 @@ mod tests {
         )
         .unwrap();
         for job in 0..500 {
-            writeln!(file, "{job},{},ada,bert,1,600,completed,", 60 * job).unwrap();
+            writeln!(file, "{job},{},ada,bert,4,6000,completed,", 60 * job).unwrap();
         }
         let replay = |cluster: &str| {
             let line = format!(
-                "env --max-jobs 5 replay --cluster {cluster} --trace {}",
+                "env --max-jobs 10 replay --cluster {cluster} --trace {}",
                 path.display()
             );
             open(&line).unwrap()
         };
         let mixed = replay("sia-het64");
-        assert_eq!(mixed.draw_episode(0).unwrap().job_count(), 5);
+        assert_eq!(mixed.draw_episode(0).unwrap().job_count(), 10);
         assert_eq!(mixed.window(0).trace.jobs[0].submit_ms, 0);
         assert_ne!(mixed.window(0).trace, mixed.window(1).trace);
 

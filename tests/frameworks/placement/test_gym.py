@@ -50,7 +50,7 @@ class EnvironmentTest(unittest.TestCase):
     def trace(self):
         """Options for a workload on three GPU models, so that every episode has many decisions."""
         path = self.directory / "my jobs.csv"
-        rows = "".join(f"{job},{60 * job},ada,bert,1,{600 + job},completed,\n" for job in range(200))
+        rows = "".join(f"{job},{60 * job},ada,bert,2,{1800 + job},completed,\n" for job in range(200))
         path.write_text("job_id,submit_s,user,family,gpus,run_s,end,expected_s\n" + rows)
         return ["--trace", path, "--cluster", "sia-het64", "--format", "berth-csv"]
 

@@ -18,7 +18,7 @@ use berth_types::{GroupSpec, TrainingResult};
 use crate::ppo::berth_train;
 
 const CLUSTER: &str = "name = \"ours\"\n[gpu_models.a100]\n[[pools]]\nname = \"all\"\ngpu = \"a100\"\nnodes = 1\ngpus_per_node = 4\n";
-/// Either model alone has room for all jobs.
+/// Busy enough for the agent to have a choice.
 const MIXED_CLUSTER: &str = r#"
 name = "ours"
 [gpu_models.a100]
@@ -27,12 +27,12 @@ speed = 0.4
 [[pools]]
 name = "fast"
 gpu = "a100"
-nodes = 6
+nodes = 3
 gpus_per_node = 8
 [[pools]]
 name = "slow"
 gpu = "v100"
-nodes = 6
+nodes = 3
 gpus_per_node = 8
 "#;
 const SHORT_RUN: &str = "--generations 5 --num-envs 1 --cloning-episodes 1";
