@@ -254,7 +254,14 @@ impl Decision {
                 && self.load.pending_gpus > free_gpus
                 && job.waited_s < MAX_YIELD_S
         } else {
-            is_patient && self.load.allocated > 0.0
+            // The job gets no reservation meanwhile, so the wait must be predicted to pay for itself.
+            let pays_off = |offer: &Offer| {
+                let healthy_s = job.mean_remaining_s.max(job.remaining_s)
+                    / self.speed_on(offer.models).log.exp();
+                2.0 * self.wait_s(offer.models, job.declined_ahead_gpus)
+                    < healthy_s * (1.0 / offer.speed_factor - 1.0)
+            };
+            is_patient && self.load.allocated > 0.0 && self.offers.iter().any(pays_off)
         };
         self.permit == WaitPermit::Any && could_pay_off
     }
