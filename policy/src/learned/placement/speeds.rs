@@ -1,6 +1,6 @@
 //! Each job family's speed on each GPU model, with its uncertainty.
 //!
-//! The logarithm of a speed is the sum of the model's [data sheet](super::datasheets), a correction that all families
+//! The logarithm of a speed is the sum of the model's data sheet, a correction that all families
 //! of the cluster share, and the family's own deviation, which has a normal prior. Runs are comparable only within a
 //! setup (the same size, measured in the same way), and each setup has an unknown level. So a family's deviations
 //! follow only from setups that have run on several models.
@@ -259,7 +259,7 @@ impl FamilySpeedModel {
         }
     }
 
-    /// Returns the family's speeds, indexed like [`models`](Self::models).
+    /// Returns the family's speeds, in the order of the models' names.
     pub fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
         let averages = self.models.iter().map(|model| self.average_speed(model));
         let mut speeds: Vec<_> = averages.collect();
