@@ -21,7 +21,11 @@ impl<'v> OrderingRound<'v, '_> {
     /// Gives the placer a job's prediction, and decides which GPU models the job avoids. This is done for every job,
     /// since the planner may start one that does not fit here.
     pub(super) fn record_prediction(&mut self, head: &GroupHead<'v>) {
-        if let Some(mut placer) = self.order.placer.take() {
+        if let Some(mut placer) = self
+            .order
+            .placer
+            .take_if(|placer| placer.chooses_free_gpus())
+        {
             if placer.gpus_differ && placer.release_rates.is_empty() {
                 if self.running_release_rates.is_empty() {
                     self.running_release_rates = self.release_rates(&placer);
@@ -180,6 +184,15 @@ impl<'v> OrderingRound<'v, '_> {
         plan: &PreemptionPlan<'v>,
         kind: OfferKind,
     ) -> bool {
+        // Where free GPUs leave no choice, only the few jobs that get here need a prediction.
+        if let Some(mut placer) = self
+            .order
+            .placer
+            .take_if(|placer| !placer.chooses_free_gpus())
+        {
+            placer.predictions.insert(job.id, self.predict(job));
+            self.order.placer = Some(placer);
+        }
         let Some(placer) = &self.order.placer else {
             return false;
         };
