@@ -22,7 +22,7 @@ use berth_policy::learned::fifo_wait::FifoWaitEstimator;
 use crate::{Episode, Objective, millis};
 use gpus::FreeGpus;
 use health::GpuHealth;
-use jobs::{JobHistory, Outlook, PendingJob, RunningJob};
+use jobs::{JobHistory, PendingJob, RunningJob, RuntimePrediction};
 use order::UserUsage;
 use round::LeanRound;
 use speeds::SpeedBeliefs;
@@ -200,14 +200,14 @@ impl<'e> LeanCluster<'e> {
         while let Some(job) = episode.jobs.get(self.submitted)
             && job.submit_s <= self.now_s
         {
-            let outlook = Outlook::new(job, &episode.forecasts[self.submitted], 0.0);
-            self.arrivals.record(job.gpus * outlook.mean_s);
+            let prediction = RuntimePrediction::new(job, &episode.forecasts[self.submitted], 0.0);
+            self.arrivals.record(job.gpus * prediction.mean_s);
             self.fifo_wait
                 .on_arrival(millis(self.now_s), job.gpus as u64);
             self.pending.push(PendingJob::new(
                 self.submitted,
                 JobHistory::default(),
-                outlook,
+                prediction,
                 job.work_s,
                 self.now_s,
             ));

@@ -7,7 +7,7 @@
 use berth_placement::{Action, AgentNetwork, Observation};
 use berth_scaling::random::ScalingRng;
 
-use crate::critic::features::Foresight;
+use crate::critic::features::CriticFeatures;
 use crate::critic::{Critic, CriticInput};
 use crate::gradient::{action_index, log_softmax};
 use crate::ppo::Hyperparameters;
@@ -97,9 +97,9 @@ impl Sampler<'_> {
             .sum();
         let unit_s = COST_UNIT * runtime_s;
         let times = slot_times(episode);
-        let mut foresight = Foresight::new(episode, objective, &times, unit_s);
+        let mut features = CriticFeatures::new(episode, objective, &times, unit_s);
         let mut clusters = [(); 2].map(|()| LeanCluster::new(episode, self.config));
-        let mut inputs = [foresight.describe(&clusters[0], 0, times[0]); 2];
+        let mut inputs = [features.describe(&clusters[0], 0, times[0]); 2];
         let mut value_difference = 0.0;
         let mut cost_difference = 0.0;
         let mut slots = Vec::with_capacity(times.len());
@@ -110,14 +110,14 @@ impl Sampler<'_> {
                 .map(|cluster| self.play_until(cluster, until_s));
             let next_inputs = clusters
                 .each_ref()
-                .map(|cluster| foresight.describe(cluster, index, until_s));
+                .map(|cluster| features.describe(cluster, index, until_s));
             let next_value =
                 self.critic.value(&next_inputs[0]) - self.critic.value(&next_inputs[1]);
             let [first_cost, second_cost] = clusters.each_ref().map(|cluster| {
                 cluster.committed_cost(until_s)
                     + self.parameters.information_coef
                         * runtime_s
-                        * foresight.speed_uncertainty(cluster)
+                        * features.speed_uncertainty(cluster)
             });
             let next_cost = ((first_cost - second_cost) / unit_s) as f32;
             let is_last_of_pair = self.rng.uniform() * self.parameters.pair_slots < 1.0;

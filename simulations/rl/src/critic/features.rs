@@ -27,7 +27,7 @@ fn is_wide(job: &EpisodeJob) -> bool {
 }
 
 /// What the critic knows about an episode in advance.
-pub(crate) struct Foresight<'e> {
+pub(crate) struct CriticFeatures<'e> {
     episode: &'e Episode,
     /// The tier of each model, 0 for the fastest.
     tiers: Vec<usize>,
@@ -51,7 +51,7 @@ struct FamilyFuture {
     gpu_s: f64,
 }
 
-impl<'e> Foresight<'e> {
+impl<'e> CriticFeatures<'e> {
     pub(crate) fn new(
         episode: &'e Episode,
         objective: Objective,
@@ -209,8 +209,8 @@ impl<'e> Foresight<'e> {
             let weight = cluster.config.objective.weight(job.work_s);
             let overtaken = f64::from(pending.fifo_start_s.is_some());
             let kind = 3 * width
-                + usize::from(pending.outlook.mean_s > 2e3)
-                + usize::from(pending.outlook.mean_s > 2e4);
+                + usize::from(pending.prediction.mean_s > 2e3)
+                + usize::from(pending.prediction.mean_s > 2e4);
             accumulate(&mut by_kind[kind], [weight * [0.03, 0.1][width], work]);
             accumulate(
                 &mut by_width[width],
@@ -237,7 +237,7 @@ impl<'e> Foresight<'e> {
                     f64::from(job.spans_nodes) * work,
                     0.2 * f64::from(waited_days + days / job.best_speed > 2.0),
                     0.3 * waited_days.min(1.5).powi(2),
-                    gpus * pending.outlook.mean_s / (200.0 * DAY_S),
+                    gpus * pending.prediction.mean_s / (200.0 * DAY_S),
                     0.1 * f64::from(pending.history.first_start_s.is_some()),
                 ],
             );

@@ -17,7 +17,7 @@ const BUCKET_STRIDE: u8 = 2;
 
 /// The next time at which the predictor learns about a job.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Sighting {
+struct PredictorUpdate {
     at_ms: u64,
     job: usize,
     counted_until: u8,
@@ -25,7 +25,7 @@ struct Sighting {
     has_ended: bool,
 }
 
-impl Sighting {
+impl PredictorUpdate {
     fn next(jobs: &[EpisodeJob], job: usize, counted_until: u8) -> Self {
         let EpisodeJob {
             submit_s,
@@ -54,24 +54,24 @@ impl Sighting {
 
 pub(super) fn at_submission(jobs: &[EpisodeJob]) -> Vec<RuntimeForecast> {
     let mut model = RuntimeModel::default();
-    let mut sightings: BinaryHeap<Reverse<Sighting>> = BinaryHeap::new();
+    let mut updates: BinaryHeap<Reverse<PredictorUpdate>> = BinaryHeap::new();
     let mut forecasts = Vec::with_capacity(jobs.len());
     for (index, job) in jobs.iter().enumerate() {
-        while sightings
+        while updates
             .peek()
             .is_some_and(|Reverse(next)| next.at_ms <= millis(job.submit_s))
-            && let Some(Reverse(seen)) = sightings.pop()
+            && let Some(Reverse(seen)) = updates.pop()
         {
             let class = &jobs[seen.job].class;
             model.record_survival(class, seen.counted_until..seen.bucket);
             if seen.has_ended {
                 model.record_end(class, seen.bucket);
             } else {
-                sightings.push(Reverse(Sighting::next(jobs, seen.job, seen.bucket)));
+                updates.push(Reverse(PredictorUpdate::next(jobs, seen.job, seen.bucket)));
             }
         }
         forecasts.push(model.forecast(&job.class).clone());
-        sightings.push(Reverse(Sighting::next(jobs, index, 0)));
+        updates.push(Reverse(PredictorUpdate::next(jobs, index, 0)));
     }
     forecasts
 }

@@ -4,7 +4,7 @@ use berth_policy::learned::victims::min_run_ms;
 
 use super::LeanCluster;
 use super::gpus::{Placement, models_of};
-use super::jobs::{Outlook, PendingJob, RunningJob};
+use super::jobs::{PendingJob, RunningJob, RuntimePrediction};
 use crate::seconds;
 
 /// A job's step rate is known in the first round that comes this long after its start.
@@ -24,7 +24,7 @@ impl LeanCluster<'_> {
         let PendingJob {
             id,
             mut history,
-            outlook,
+            prediction,
             work_s,
             fifo_start_s,
             ..
@@ -48,13 +48,13 @@ impl LeanCluster<'_> {
             end_s: now_s + work_s,
             speed: 1.0,
             partner: host,
-            outlook,
+            prediction,
             predicted_end_s: now_s,
-            outlook_until_s: now_s,
+            prediction_until_s: now_s,
             preemptible_s: f64::INFINITY,
             report_s: f64::INFINITY,
         };
-        run.renew_outlook(job, &episode.forecasts[id], now_s);
+        run.renew_prediction(job, &episode.forecasts[id], now_s);
         if job.is_preemptible {
             // A job is known to be preemptible only once it has written a checkpoint.
             let unproven_ms = if history.evictions == 0 {
@@ -149,8 +149,8 @@ impl LeanCluster<'_> {
         history.ran_s += ran_s;
         history.evictions += usize::from(cause == StopCause::Preemption);
         let work_s = ((end_s - self.now_s + lost_s) * speed).min(job.work_s);
-        let outlook = Outlook::new(job, &self.episode.forecasts[id], history.ran_s);
+        let prediction = RuntimePrediction::new(job, &self.episode.forecasts[id], history.ran_s);
         self.requeued
-            .push(PendingJob::new(id, history, outlook, work_s, self.now_s));
+            .push(PendingJob::new(id, history, prediction, work_s, self.now_s));
     }
 }

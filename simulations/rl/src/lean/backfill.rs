@@ -56,7 +56,7 @@ impl LeanCluster<'_> {
         let pending = &self.pending[index];
         let limit_s = self.episode.jobs[pending.id].time_limit_s;
         let predicted_s =
-            pending.outlook.cautious_s / if limit_s.is_some() { OVERSHOOT } else { 1.0 };
+            pending.prediction.cautious_s / if limit_s.is_some() { OVERSHOOT } else { 1.0 };
         let outlasted = self.round.reservations.iter().filter(move |reservation| {
             let trusted_s = match reservation.phase {
                 BackfillPhase::Unopened | BackfillPhase::Open => predicted_s,

@@ -35,7 +35,7 @@ impl JobHistory {
 
 /// The predicted remaining runtime.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outlook {
+pub(crate) struct RuntimePrediction {
     pub(crate) mean_s: f64,
     /// As used for ordering jobs.
     pub(super) typical_s: f64,
@@ -45,7 +45,7 @@ pub(crate) struct Outlook {
     pub(super) urgency: f64,
 }
 
-impl Outlook {
+impl RuntimePrediction {
     pub(super) fn new(job: &EpisodeJob, forecast: &RuntimeForecast, worked_s: f64) -> Self {
         let worked_ms = millis(worked_s);
         let remaining = forecast.remaining(runtime_bucket(worked_ms));
@@ -71,7 +71,7 @@ pub(crate) struct PendingJob {
     /// Index into the episode's jobs.
     pub(crate) id: usize,
     pub(crate) history: JobHistory,
-    pub(crate) outlook: Outlook,
+    pub(crate) prediction: RuntimePrediction,
     /// The true remaining runtime at speed 1.
     pub(crate) work_s: f64,
     pub(super) queued_s: f64,
@@ -96,14 +96,14 @@ impl PendingJob {
     pub(super) fn new(
         id: usize,
         history: JobHistory,
-        outlook: Outlook,
+        prediction: RuntimePrediction,
         work_s: f64,
         now_s: f64,
     ) -> Self {
         Self {
             id,
             history,
-            outlook,
+            prediction,
             work_s,
             queued_s: now_s,
             fifo_start_s: None,
@@ -157,9 +157,9 @@ pub(crate) struct RunningJob {
     pub(super) speed: f64,
     /// The job that shares these GPUs.
     pub(crate) partner: Option<usize>,
-    pub(super) outlook: Outlook,
+    pub(super) prediction: RuntimePrediction,
     pub(super) predicted_end_s: f64,
-    pub(super) outlook_until_s: f64,
+    pub(super) prediction_until_s: f64,
     /// When the job may first be preempted.
     pub(super) preemptible_s: f64,
     /// When the step rate can be measured. Infinite once it has been.
@@ -167,7 +167,7 @@ pub(crate) struct RunningJob {
 }
 
 impl RunningJob {
-    pub(super) fn renew_outlook(
+    pub(super) fn renew_prediction(
         &mut self,
         job: &EpisodeJob,
         forecast: &RuntimeForecast,
@@ -175,13 +175,13 @@ impl RunningJob {
     ) {
         let worked_s = self.history.ran_s + now_s - self.started_s;
         if now_s > self.started_s {
-            self.outlook = Outlook::new(job, forecast, worked_s);
+            self.prediction = RuntimePrediction::new(job, forecast, worked_s);
         }
-        self.predicted_end_s = (now_s + self.outlook.cautious_s).min(self.deadline_s(job));
+        self.predicted_end_s = (now_s + self.prediction.cautious_s).min(self.deadline_s(job));
         let next_bucket = usize::from(runtime_bucket(millis(worked_s))) + 1;
-        self.outlook_until_s = now_s
+        self.prediction_until_s = now_s
             + (bucket_start_s(next_bucket) - worked_s)
-                .min(self.outlook.cautious_s)
+                .min(self.prediction.cautious_s)
                 .max(RECOUNT_S);
     }
 

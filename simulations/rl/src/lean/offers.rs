@@ -21,8 +21,8 @@ impl LeanCluster<'_> {
             id: pending.id as u64 + 1,
             gpus: job.gpus,
             spans_nodes: job.spans_nodes,
-            remaining_s: pending.outlook.typical_s,
-            mean_remaining_s: pending.outlook.mean_s,
+            remaining_s: pending.prediction.typical_s,
+            mean_remaining_s: pending.prediction.mean_s,
             has_evidence: job.expected_s.is_some()
                 || episode.forecasts[pending.id].has_evidence(0, ForecastBasis::Comparable),
             time_limit_s: job.time_limit_s,

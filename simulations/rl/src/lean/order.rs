@@ -73,7 +73,7 @@ impl LeanCluster<'_> {
     }
 
     pub(super) fn urgency(&self, pending: &PendingJob) -> f64 {
-        pending.outlook.urgency + self.waited_s(pending) / AGEING_S
+        pending.prediction.urgency + self.waited_s(pending) / AGEING_S
     }
 
     /// Fills the round's queue in the policy's order, the first job last.
@@ -84,7 +84,7 @@ impl LeanCluster<'_> {
             let inputs = TierInputs {
                 is_new: pending.history.first_start_s.is_none(),
                 is_gang: job.spans_nodes,
-                is_short: is_short(job.gpus, pending.outlook.typical_s),
+                is_short: is_short(job.gpus, pending.prediction.typical_s),
                 is_overdue: pending.overdue_s <= self.now_s,
                 waited_s: self.now_s - pending.queued_s,
                 max_fifo_wait_s,
@@ -155,7 +155,7 @@ impl LeanCluster<'_> {
                 && gpus * waiting_users < episode.gpus;
             entry.precedence = if pending.overdue_s <= now_s {
                 Precedence::Overdue(pending.id)
-            } else if fits && is_within_share && is_short(job.gpus, pending.outlook.cautious_s) {
+            } else if fits && is_within_share && is_short(job.gpus, pending.prediction.cautious_s) {
                 Precedence::Expedited
             } else {
                 let needs_reservation =

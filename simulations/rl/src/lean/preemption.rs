@@ -34,7 +34,7 @@ impl LeanCluster<'_> {
             {
                 let job = &self.episode.jobs[run.id];
                 let waited_s = run.started_s - job.submit_s - run.history.ran_s;
-                let urgency = run.outlook.urgency + waited_s / AGEING_S;
+                let urgency = run.prediction.urgency + waited_s / AGEING_S;
                 self.round.victims.push(Victim {
                     index,
                     urgency,
@@ -106,7 +106,7 @@ impl LeanCluster<'_> {
         let kind = OfferKind::Preempt {
             victim_gpus: victims().map(|run| episode.jobs[run.id].gpus).sum(),
             victim_remaining_s: victims()
-                .map(|run| run.outlook.mean_s)
+                .map(|run| run.prediction.mean_s)
                 .fold(f64::MAX, f64::min),
         };
         self.round.failed_preemptions.pop();

@@ -103,11 +103,11 @@ impl LeanCluster<'_> {
         self.round.release_rates.resize(episode.models.len(), 0.0);
         for run in &mut self.running {
             let job = &episode.jobs[run.id];
-            if run.outlook_until_s <= self.now_s {
-                run.renew_outlook(job, &episode.forecasts[run.id], self.now_s);
+            if run.prediction_until_s <= self.now_s {
+                run.renew_prediction(job, &episode.forecasts[run.id], self.now_s);
             }
             if gpus_differ && let Some(model) = run.models.iter().next() {
-                self.round.release_rates[model] += job.gpus / run.outlook.mean_s;
+                self.round.release_rates[model] += job.gpus / run.prediction.mean_s;
             }
         }
     }
