@@ -46,6 +46,7 @@ pub mod metric_series;
 pub mod node;
 pub mod node_reservation;
 pub mod notifications;
+pub mod object_store;
 pub mod origin;
 pub mod orphan;
 pub mod output_pattern;
@@ -131,6 +132,7 @@ pub use node::{
     GpuInfo, MasterInfo, NodeChange, NodeDrain, NodeSpec, NodeState, NodeView, TopologyLayer,
 };
 pub use node_reservation::NodeReservation;
+pub use object_store::{StoreAccess, StoreCredentials, StoreOwner, StoreUrl, StoreUrlError};
 pub use origin::{SubmitContext, TerminalSpec};
 pub use period::CalendarPeriod;
 pub use placement_report::{

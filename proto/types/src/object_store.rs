@@ -1,0 +1,7 @@
+//! Locations in object stores, and the credentials with which daemons reach them.
+
+mod access;
+mod url;
+
+pub use access::{StoreAccess, StoreCredentials, StoreOwner, bucket_suffix, setting};
+pub use url::{StoreUrl, StoreUrlError, checkpoint_url, job_dir_url};
