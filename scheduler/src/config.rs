@@ -4,6 +4,7 @@
 
 mod health;
 mod notifications;
+mod object_store;
 mod pools;
 mod users;
 
@@ -21,6 +22,7 @@ use thiserror::Error;
 
 pub use crate::history::HistoryRetention;
 pub use notifications::{MailTransport, NotificationConfig};
+pub use object_store::ObjectStoreConfig;
 pub use pools::PoolSettings;
 pub use users::{SubmitHookConfig, UsersConfig};
 
@@ -130,6 +132,7 @@ pub struct MasterConfig {
     pub health: berth_state::health::HealthRules,
     /// How long finished jobs are kept.
     pub history: HistoryRetention,
+    pub object_store: ObjectStoreConfig,
 }
 
 #[derive(Debug, Error)]
@@ -218,6 +221,7 @@ impl MasterConfig {
             starts_live: berth_policy::guard::fallback_for(&self.policy).is_some(),
             pools: self.pools.iter().map(|pool| pool.config.clone()).collect(),
             health: self.health.clone(),
+            site_store: self.object_store.site.clone(),
             ..ReplicaConfig::default()
         }
     }
@@ -271,6 +275,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         notifications: notifications::read(root.table("messages")),
         health: health::read(root.table("health")),
         history: HistoryRetention::read(root.table("history")),
+        object_store: object_store::read(root.table("object_store")),
         train_at: root
             .non_empty_text("train_at")
             .and_then(|text| root.ok_or_report("train_at", time_of_day(&text))),

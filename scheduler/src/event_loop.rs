@@ -381,6 +381,7 @@ impl EventLoop {
             Effect::AppendHistory(jobs, layout) => {
                 self.send_history(HistoryTask::Append(jobs, layout))
             }
+            Effect::AskStore(_) => {}
             Effect::Read(read) => self.dispatch_read(read),
             Effect::HistoryGap { through } => self.on_history_gap(through),
             Effect::Publish(events) => {

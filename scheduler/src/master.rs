@@ -176,6 +176,12 @@ impl Master {
             let reason = berth_tls::describe_failure(&error);
             StartError::Setting(format!("`secret_keys`: {reason}"))
         })?;
+        if config.object_store.site.is_some() {
+            config
+                .object_store
+                .site_access()
+                .map_err(StartError::Setting)?;
+        }
         let audit = AuditLog::open(config)?;
         let unix_socket = service::socket::listen(config.users.socket.as_deref())?;
 
@@ -439,6 +445,7 @@ fn build_shared(
         data_dir: Arc::from(config.data_dir.as_path()),
         user_config: Arc::new(config.users.clone()),
         notifications: Arc::new(config.notifications.clone()),
+        object_store: Arc::new(config.object_store.clone()),
         hook: config.users.submit_hook.clone().map(SubmitHookRunner::new),
         groups: GroupResolver::new(config.users.sends_accounts.clone()),
         has_caught_up: Arc::default(),

@@ -25,6 +25,7 @@ mod secrets;
 mod security;
 mod services;
 pub(crate) mod socket;
+pub(crate) mod store_access;
 mod submission;
 mod uploads;
 mod views;

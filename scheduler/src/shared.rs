@@ -13,7 +13,7 @@ use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
 use tokio::sync::{broadcast, watch};
 
 use crate::chunk_store::ChunkStore;
-use crate::config::{NotificationConfig, UsersConfig};
+use crate::config::{NotificationConfig, ObjectStoreConfig, UsersConfig};
 use crate::groups::GroupResolver;
 use crate::inbox::{CallReply, InboxSender};
 use crate::outage::OutageDetector;
@@ -68,6 +68,7 @@ pub(crate) struct MasterContext {
     pub(crate) data_dir: Arc<Path>,
     pub(crate) user_config: Arc<UsersConfig>,
     pub(crate) notifications: Arc<NotificationConfig>,
+    pub(crate) object_store: Arc<ObjectStoreConfig>,
     pub(crate) hook: Option<Arc<SubmitHookRunner>>,
     /// Looks up users' Unix groups.
     pub(crate) groups: Arc<GroupResolver>,

@@ -55,6 +55,7 @@ pub(super) fn spec(number: u32, node_count: u32) -> v1::NodeSpec {
         users: DEMO_USERS.map(str::to_owned).into(),
         takes_files: true,
         takes_services: true,
+        takes_object_store: true,
         ..v1::NodeSpec::default()
     }
 }

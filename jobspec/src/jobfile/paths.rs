@@ -12,6 +12,7 @@ use std::sync::Arc;
 use berth_config::closest_match;
 use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
 use berth_template::{JOB_VARIABLES, MAX_EXPANDED_BYTES, is_script_argument, reject_url};
+use berth_types::durable::has_scheme;
 use berth_types::job::MAX_TEXT_BYTES;
 use berth_types::{ArraySpec, GroupSpec, ValidationError};
 
@@ -310,6 +311,11 @@ impl<'a> PathExpander<'a> {
         errors: &mut Vec<ValidationError>,
     ) -> String {
         let path = self.expand(field, scope, text, errors);
+        let takes_url = field.ends_with("checkpoint.dir") || field.ends_with("checkpoint.from");
+        if takes_url && has_scheme(&path) {
+            // It is validated with the spec.
+            return path;
+        }
         if let Some(error) = reject_url(field, &path) {
             errors.push(error);
         }

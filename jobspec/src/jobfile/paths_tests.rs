@@ -181,16 +181,38 @@ fn exponential_variable_expansion_is_rejected() {
 }
 
 #[test]
-fn url_is_rejected_as_directory_even_after_expansion() {
-    for keys in [
-        "checkpoint.dir = 's3://b/run'",
-        "checkpoint.dir = '$OUT/run'\nenv.OUT = 'gs://b'",
-        "checkpoint.dir = '{out}/run'\nparameters.out = ['/a', 'hdfs://b']",
+fn checkpoint_urls_keep_their_form() {
+    let keys = "checkpoint.dir = '$OUT/{lr}'\ncheckpoint.from = '$OUT/base'\nenv.OUT = 's3://lab'";
+    let spec = read(&format!("{keys}\nparameters.lr = ['1', '2']")).unwrap();
+    assert_eq!(spec.checkpoint.dir, "s3://lab/{lr}");
+    assert_eq!(spec.checkpoint.from, "s3://lab/base");
+}
+
+#[test]
+fn bad_url_is_rejected_even_after_expansion() {
+    for (keys, expected) in [
+        ("dir = 's3://b/run'", "bucket name"),
+        ("dir = 's3a://lab/run'", "Hadoop"),
+        ("dir = 's3://id:hunter2@lab/run'", "berth secret set"),
+        ("dir = '$OUT/run'\nenv.OUT = 'gs://lab'", "HMAC"),
+        (
+            "dir = '{x}/run'\nparameters.x = ['/a', 's3://lab']",
+            "only after it",
+        ),
+        (
+            "dir = 's3://lab/{x}/a'\nparameters.x = ['..', 'a-long-value']",
+            "segment",
+        ),
+        ("from = 'https://store.example/lab'", "AWS_ENDPOINT_URL"),
+        (
+            "from = 's3://lab/{x}'\nparameters.x = ['a', 'b']",
+            "same for all",
+        ),
     ] {
-        let errors = read(keys).unwrap_err();
+        let errors = read(&format!("checkpoint.{keys}")).unwrap_err();
         assert_eq!(errors.len(), 1, "{errors:?}");
-        assert!(errors[0].contains("is a URL"), "{errors:?}");
-        assert!(errors[0].contains("mount"), "{errors:?}");
+        assert!(errors[0].contains(expected), "{errors:?}");
+        assert!(!errors[0].contains("hunter2"), "{errors:?}");
     }
     assert!(read("work_dir = 's3://b'").is_err());
     assert!(read("checkpoint.dir = 'runs/12:30'").is_ok());

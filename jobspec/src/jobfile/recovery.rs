@@ -24,6 +24,7 @@ pub(super) fn read_checkpoint(
         watch: read_watch(table, errors).map(Arc::new),
         resume: read_resume(table, errors),
         inherits: None,
+        from: read_path(table, "from", paths, errors),
     }
 }
 

@@ -3,8 +3,8 @@
 
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, FinalOutcome, JobProgress, JobView,
-    NodeId, PastAttempt, StepExit, StepRecord, TaskPhase, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, DurableStatus, FinalOutcome, JobProgress,
+    JobView, NodeId, PastAttempt, StepExit, StepRecord, TaskPhase, TaskRecord,
 };
 use serde_json::{Value, json};
 
@@ -100,6 +100,7 @@ pub fn full(job: &JobView) -> Value {
         .iter()
         .map(|checkpoint| checkpoint_value(job, checkpoint))
         .collect();
+    value["durable"] = job.durable.as_deref().map(durable_value).into();
     value["progress"] = job.progress.as_ref().map(progress_value).into();
     value["at_stake_ms"] = json!(job.restart_cost_ms);
     value["better_request"] = usage::advice(job)
@@ -209,6 +210,23 @@ fn past_attempt_value(job: &JobView, past: &PastAttempt) -> Value {
 fn checkpoint_value(job: &JobView, checkpoint: &CheckpointRecord) -> Value {
     let locations = checkpoint_locations(job, checkpoint);
     let name = |node: NodeId| node_name(job, node);
+    let mut value = record_value(checkpoint);
+    value["written_on"] = json!(locations.written_on.map(name));
+    value["copied_to"] = locations.copied_to.into_iter().map(name).collect();
+    value
+}
+
+fn durable_value(durable: &DurableStatus) -> Value {
+    json!({
+        "url": durable.url,
+        "last_step": durable.checkpoints.first().map(|newest| newest.step),
+        "checkpoints": Value::from_iter(durable.checkpoints.iter().map(record_value)),
+        "uploading_step": durable.uploading_step,
+        "error": (!durable.error.is_empty()).then_some(&durable.error),
+    })
+}
+
+fn record_value(checkpoint: &CheckpointRecord) -> Value {
     json!({
         "attempt": checkpoint.epoch.0,
         "step": checkpoint.step,
@@ -216,8 +234,6 @@ fn checkpoint_value(job: &JobView, checkpoint: &CheckpointRecord) -> Value {
         "bytes": checkpoint.bytes,
         "manifest_sha256": checkpoint.manifest_sha256,
         "save_seconds": seconds(checkpoint.save_ms),
-        "written_on": locations.written_on.map(name),
-        "copied_to": locations.copied_to.into_iter().map(name).collect::<Vec<_>>(),
     })
 }
 

@@ -90,6 +90,7 @@ fn checkpoint_value(checkpoint: &CheckpointSpec) -> Value {
         "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
         "resume": checkpoint.resume,
         "from_jobs": from_jobs,
+        "from": checkpoint.from,
     })
 }
 

@@ -138,7 +138,7 @@ fn apply_defaults(
         array, ends_with, setup, dashboard, share_gpus, service, notify, borrow, preemptible,
         gradient_compression, accounting,
         checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms,
-        checkpoint.copies, checkpoint.watch, checkpoint.resume,
+        checkpoint.copies, checkpoint.watch, checkpoint.resume, checkpoint.from,
         restart.standby, restart.requeue, restart.max_restarts, restart.backoff_ms,
         restart.on_lost_node, restart.hang_timeout_ms, restart.cure_slow,
         restart.after_time_limit, restart.change_gpu_type,

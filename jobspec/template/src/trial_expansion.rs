@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::durable::store_dir_error;
 use berth_types::{ArrayElement, JobId, JobSpec, ValidationError};
 
 use crate::job::{ExpandedJob, JobInstance, expand_with};
-use crate::placeholder::{Placeholder, is_word};
+use crate::placeholder::{self, Placeholder, is_word};
 use crate::shell::{ParameterUses, ScriptExpander, is_script_argument};
 use crate::validation::{ParameterValues, collect_parameters, reject_url};
 use crate::values::{MAX_EXPANDED_BYTES, TemplateValues};
@@ -40,6 +41,7 @@ pub(crate) fn check_expansion(
         return vec![ValidationError::new(field, problem, hint)];
     }
     let mut errors = check_absolute_paths(spec, &expanded, parameters);
+    errors.extend(check_store_dir(spec, &expanded, parameters));
     errors.extend(check_programs(spec, parameters));
     errors
 }
@@ -63,7 +65,7 @@ fn check_absolute_paths(
     }
     let mut errors = Vec::new();
     for (field, written, expanded) in paths {
-        if written.is_empty() {
+        if written.is_empty() || (field == "checkpoint.dir" && spec.checkpoint.has_store_dir()) {
             continue;
         }
         let is_dataset_url = |path: &str| {
@@ -84,6 +86,33 @@ fn check_absolute_paths(
         }
     }
     errors
+}
+
+/// Checks that an S3 URL in `checkpoint.dir` is valid with each value of its parameters.
+fn check_store_dir(
+    spec: &JobSpec,
+    expanded: &ExpandedJob,
+    parameters: &ParameterValues<'_>,
+) -> Option<ValidationError> {
+    if !spec.checkpoint.has_store_dir() {
+        return None;
+    }
+    let written = &spec.checkpoint.dir;
+    for (&name, values) in parameters {
+        if !written.contains(name) {
+            continue;
+        }
+        for &value in values {
+            let dir = placeholder::replace(written, |found| {
+                (found.name == name).then(|| value.to_owned())
+            });
+            if let Some(mut error) = store_dir_error(&dir) {
+                error.problem = format!("with {name} = {value:?}, {}", error.problem);
+                return Some(error);
+            }
+        }
+    }
+    store_dir_error(&expanded.checkpoint_dir)
 }
 
 /// Rejects a program that consists of a parameter with an empty value.

@@ -44,11 +44,6 @@ enum FieldKind {
 /// earlier ones have passed, so the first that fails ends the validation.
 pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
     let mut errors = spec.validate();
-    if let Some(error) = reject_url("checkpoint.dir", &spec.checkpoint.dir) {
-        // This explains the problem better than the field's other errors.
-        errors.retain(|other| other.field != error.field);
-        errors.push(error);
-    }
     errors.extend(resume::validate(spec));
     if errors.is_empty() && spec.groups.len() > 1 && spec.batch.is_none() {
         for (field, _, text) in template_fields(spec) {
@@ -105,8 +100,7 @@ pub fn reject_url(field: &str, path: &str) -> Option<ValidationError> {
         return None;
     }
     let hint = if field.ends_with("checkpoint.dir") {
-        "mount the bucket on all nodes, as with JuiceFS or rclone, and give that path; or drop the key, so that \
-         Berth copies checkpoints between nodes, and upload the result at the end of the command"
+        "write s3://BUCKET/ itself, and use placeholders only after it"
     } else {
         "give a path on the nodes"
     };
@@ -186,6 +180,7 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
     add("queue", FieldKind::Shared, &spec.queue);
     add("work_dir", FieldKind::Path, &spec.work_dir);
     add("checkpoint.dir", FieldKind::Path, &spec.checkpoint.dir);
+    add("checkpoint.from", FieldKind::Shared, &spec.checkpoint.from);
     if let Some(watch) = &spec.checkpoint.watch {
         add("checkpoint.watch", FieldKind::Path, &watch.pattern);
         add(

@@ -484,6 +484,7 @@ impl AgentCore {
                         | TaskEvent::Described(..)
                         | TaskEvent::Completing(..)
                         | TaskEvent::CopyFailed { .. }
+                        | TaskEvent::UploadEnded(..)
                         | TaskEvent::NotResumed { .. }
                 )
             });

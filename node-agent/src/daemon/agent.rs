@@ -506,6 +506,7 @@ fn node_spec(
         datasets: config.store.fetch_dataset.is_some(),
         services: true,
         scripts: preparer.cli_path.is_some(),
+        object_store: true,
     };
     let mut counted = config.node.counted.as_map().clone();
     if let Some(scratch) = &preparer.scratch {

@@ -16,12 +16,12 @@ use berth_types::{
     CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, Epoch, GenerationOrder,
     GpuEvent, GpuShare, GradientCompression, HealthCheck, HostLoad, HostReport, JobEnvironment,
     JobId, LostNodePolicy, MembershipReport, NodeHook, ProbeOrder, ProbeStatus, SignalDelivery,
-    StepExit, StopNotice, SubmitContext, TaskInventory, TaskKey, TaskProgress, TaskRules,
-    TaskSecret, UsageReport,
+    StepExit, StopNotice, StoreLocation, SubmitContext, TaskInventory, TaskKey, TaskProgress,
+    TaskRules, TaskSecret, UsageReport,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{PythonImports, StandbyOrder};
+use crate::{PythonImports, StandbyOrder, TaskStores, UploadOrder, UploadResult, VerifiedShard};
 
 /// Maximum tasks on a node, including ended ones that are not yet recorded. Fits two jobs of the largest size.
 pub const MAX_TASKS: u32 = 2 * berth_types::job::MAX_WORKERS;
@@ -129,6 +129,9 @@ pub struct LaunchTask {
     /// Extra launch data for a task of a batch job.
     #[serde(default)]
     pub batch: Option<Arc<BatchLaunch>>,
+    /// `None` if the job uses no object store.
+    #[serde(default)]
+    pub stores: Option<Arc<TaskStores>>,
 }
 
 impl LaunchTask {
@@ -306,6 +309,17 @@ pub struct Directive {
     /// One acknowledgement for each `TaskEvent::Completing`.
     #[serde(default)]
     pub completions: Vec<EpilogAck>,
+    /// Whether the leader understands [`TaskEvent::ShardVerified`] and [`TaskEvent::UploadEnded`].
+    #[serde(default)]
+    pub knows_stores: bool,
+    #[serde(default)]
+    pub uploads: Vec<UploadOrder>,
+    /// Checkpoints whose uploads end without a result. Applied before `uploads`.
+    #[serde(default)]
+    pub cancel_uploads: Vec<CheckpointKey>,
+    /// The root of the site's store, unless a user runs the node. Sent in a connection's first directive and on change.
+    #[serde(default)]
+    pub site_store: Option<Box<StoreLocation>>,
 }
 
 /// Confirms that the leader knows of an attempt's epilog, so that the epilog sees its job as completing.
@@ -385,6 +399,10 @@ pub enum TaskEvent {
     Described(Box<TaskDescription>),
     /// This task's attempt has ended on the node, and its epilog is due or running. Repeated in each session.
     Completing(TaskKey),
+    /// A shard of a checkpoint on several nodes was verified. Repeated in each inventory until it is recorded.
+    ShardVerified(VerifiedShard),
+    /// Answers an [`UploadOrder`].
+    UploadEnded(UploadResult),
 }
 
 /// An agent's message to the leader.

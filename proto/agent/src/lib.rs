@@ -6,6 +6,7 @@
 //! Start reading at [`Directive`] and [`AgentReport`].
 
 mod agent;
+mod object_store;
 pub mod standby;
 pub mod step;
 
@@ -13,5 +14,9 @@ pub use agent::{
     AgentReport, ArrayElementInfo, CheckpointInterval, CloseCause, Directive, EpilogAck,
     GroupPorts, LEGACY_MAX_TASKS, LaunchTask, MAX_TASKS, NAME_TAKEN, PreemptionNotice, RankBlock,
     SignalTime, TaskEvent, TaskGroupInfo, Tombstone,
+};
+pub use object_store::{
+    DurableCopy, ResumeSource, ShardHolder, TaskStores, UploadFailure, UploadOrder, UploadResult,
+    VerifiedShard,
 };
 pub use standby::{PythonImports, StandbyOrder};

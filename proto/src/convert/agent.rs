@@ -29,7 +29,7 @@ convert! {
         stop, forget, lease_ms, wants_usage, check_orders, knows_resizing, knows_epilogs, reboot,
         generations, standbys, drop_standbys, describe, deliveries, completions, stop_notes,
         masters, checks, show_stacks, shares, notices, intervals, signals, copy, drop_copies,
-        stop_tasks,
+        stop_tasks, knows_stores, uploads, cancel_uploads, site_store,
     }
     encode {
         checkpoints_recorded: value.checkpoints_recorded.iter()
@@ -132,6 +132,8 @@ impl From<&TaskEvent> for v1::TaskEvent {
             }),
             TaskEvent::Described(task) => Kind::Described(task.as_ref().into()),
             TaskEvent::Completing(key) => Kind::Completing(key.into()),
+            TaskEvent::ShardVerified(shard) => Kind::ShardVerified(shard.into()),
+            TaskEvent::UploadEnded(result) => Kind::UploadEnded(result.into()),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -183,6 +185,8 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
             Kind::Described(task) => Self::Described(Box::new(nested(task, "described")?)),
             Kind::Readiness(report) => service::decode_readiness(report)?,
             Kind::Completing(key) => Self::Completing(nested(key, "completing")?),
+            Kind::ShardVerified(shard) => Self::ShardVerified(nested(shard, "shard_verified")?),
+            Kind::UploadEnded(result) => Self::UploadEnded(nested(result, "upload_ended")?),
             Kind::NotResumed(key) => Self::NotResumed(nested(key, "not_resumed")?),
             Kind::Usage(wire) => {
                 let report = UsageReport {

@@ -41,7 +41,7 @@ convert! {
     CheckpointSpec: From<v1::CheckpointSpec> |value, wire| {
         dir,
         keep: or(CheckpointSpec::default().keep),
-        every_ms, grace_ms, copies, watch, resume,
+        every_ms, grace_ms, copies, watch, resume, from as from_url,
     }
     encode {
         from_jobs: value.inherits.as_ref().map_or_else(Vec::new, |inherits| inherits.from_jobs.to_wire()),

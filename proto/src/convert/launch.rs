@@ -45,6 +45,7 @@ impl DirectiveParts {
             masters: take(&mut last.masters),
             revoked: take(&mut last.revoked),
             revoked_people: take(&mut last.revoked_people),
+            site_store: take(&mut last.site_store),
             ..header_only(&last)
         };
         Self {
@@ -105,6 +106,7 @@ impl Iterator for DirectiveParts {
             masters: part.masters,
             revoked: part.revoked,
             revoked_people: part.revoked_people,
+            site_store: part.site_store,
             launch: part.launch,
             launch_groups: part.launch_groups,
             ..last
@@ -122,6 +124,7 @@ fn header_only(directive: &v1::Directive) -> v1::Directive {
         wants_usage: directive.wants_usage,
         knows_resizing: directive.knows_resizing,
         knows_epilogs: directive.knows_epilogs,
+        knows_stores: directive.knows_stores,
         reboot: directive.reboot,
         ..v1::Directive::default()
     }
@@ -218,7 +221,7 @@ convert! {
         node_gpus,
         rules: or_default,
         time_limit_ms, ports, element, setup, secrets, submitted_ms, origin, watch,
-        usable_millicpu, queue, batch, joins, gradient_compression,
+        usable_millicpu, queue, batch, joins, gradient_compression, stores,
         peers = wire.peers.into_iter().map(GroupPorts::try_from).collect::<Result<_, _>>()?,
     }
 }

@@ -25,6 +25,7 @@ mod ledger;
 pub mod legacy_launch;
 mod node;
 mod notifications;
+mod object_store;
 mod planning;
 mod pods;
 mod progress;

@@ -32,6 +32,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_datasets: spec.admission.capabilities.datasets,
             takes_services: spec.admission.capabilities.services,
             takes_scripts: spec.admission.capabilities.scripts,
+            takes_object_store: spec.admission.capabilities.object_store,
             only_pods: spec.admission.only_pods,
         }
     }
@@ -69,6 +70,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                     datasets: wire.takes_datasets,
                     services: wire.takes_services,
                     scripts: wire.takes_scripts,
+                    object_store: wire.takes_object_store,
                 },
             },
         };

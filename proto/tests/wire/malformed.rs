@@ -1,6 +1,6 @@
 //! Tests that a malformed message yields an error that names the field, and never a panic.
 
-use berth_agent_protocol::{AgentReport, Directive};
+use berth_agent_protocol::{AgentReport, Directive, UploadFailure};
 use berth_api::planning::PlanningRequest;
 use berth_api::{Request, StatusView, WhyView};
 use berth_proto::{DecodeError, v1};
@@ -266,4 +266,24 @@ proptest! {
         let status = tonic::Status::with_details(tonic::Code::from_i32(code), "x", bytes.into());
         let _ = berth_proto::from_status(&status);
     }
+}
+
+#[test]
+fn store_messages_are_rejected_with_their_field() {
+    let directive = v1::Directive {
+        site_store: Some(v1::StoreLocation {
+            url: "s3://lab/../other".into(),
+            access: None,
+        }),
+        ..Default::default()
+    };
+    assert_eq!(
+        error_field(Directive::try_from(directive)),
+        "site_store.url"
+    );
+    let failure = v1::UploadFailure {
+        is_local: false,
+        reason: "x".repeat(401),
+    };
+    assert_eq!(error_field(UploadFailure::try_from(failure)), "reason");
 }

@@ -20,6 +20,8 @@ const ANY: RangeInclusive<u64> = 0..=u64::MAX;
 const NON_EMPTY: RangeInclusive<u64> = 1..=u64::MAX;
 /// Zero, false, `None` or without elements, at every depth.
 const EMPTY: RangeInclusive<u64> = 0..=0;
+/// Marks a string that must be a store's URL.
+const STORE_URL: RangeInclusive<u64> = 100..=999;
 
 pub(crate) fn samples<T: DeserializeOwned>() -> impl Iterator<Item = T> {
     (0..SAMPLE_COUNT).map(|seed| {
@@ -62,6 +64,7 @@ fn preserved_range(owner: &str, member: &str) -> RangeInclusive<u64> {
         ("CheckpointSpec", "copies") => 0..=3,
         ("CheckpointSpec", "grace_ms") => 0..=3_600_000,
         ("CheckpointSpec", "every_ms") | ("RestartSpec", "hang_timeout_ms") => 1_000..=3_600_000,
+        ("StoreLocation", "url") => STORE_URL,
         _ => ANY,
     }
 }
@@ -146,6 +149,9 @@ impl<'de> Deserializer<'de> for ValueGenerator<'_> {
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.range == STORE_URL {
+            return visitor.visit_string(format!("s3://lab/ü {}", self.number(u64::MAX)));
+        }
         let letters = (0..self.length()).map(|_| LETTERS[self.below(LETTERS.len())]);
         visitor.visit_string(letters.collect())
     }

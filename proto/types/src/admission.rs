@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::{StoreAccess, StoreOwner};
+
 /// Maximum number of users that a node can be restricted to.
 pub const MAX_NODE_USERS: usize = 16;
 
@@ -20,6 +22,9 @@ pub struct AgentCapabilities {
     /// Slurm batch jobs.
     #[serde(default)]
     pub scripts: bool,
+    /// Transfers to and from object stores.
+    #[serde(default)]
+    pub object_store: bool,
 }
 
 /// Describes which jobs a node accepts.
@@ -64,6 +69,12 @@ impl NodeAdmission {
             && self.only_pods == other.only_pods
     }
 
+    /// True if the node may be given these keys. One that a user runs gets only those of its own users.
+    pub fn may_use_store(&self, access: &StoreAccess) -> bool {
+        let is_own = access.owner == StoreOwner::User && self.users.contains(&access.user);
+        self.capabilities.object_store && (self.users.is_empty() || is_own)
+    }
+
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
     pub fn rejection_reason(&self, needs: &AdmissionNeeds) -> Option<&'static str> {
         let supported = self.capabilities;
@@ -92,6 +103,8 @@ impl NodeAdmission {
             Some("the agent is too old for services and roles")
         } else if required.scripts && !supported.scripts {
             Some("the agent is too old for Slurm's jobs, or `berth` is not installed beside it")
+        } else if required.object_store && !supported.object_store {
+            Some("the agent is too old for object stores")
         } else {
             None
         }

@@ -21,7 +21,7 @@ pub struct CheckpointRecord {
     pub epoch: Epoch,
     /// The training step at which the checkpoint was taken.
     pub step: u64,
-    /// Absolute path of the checkpoint's directory.
+    /// Absolute path of the checkpoint's directory, or its URL in an object store.
     pub path: String,
     /// Total size of the files.
     pub bytes: u64,
@@ -29,6 +29,15 @@ pub struct CheckpointRecord {
     pub manifest_sha256: String,
     /// How long saving took.
     pub save_ms: u64,
+}
+
+/// One task's part of a checkpoint that is spread over several nodes. A whole checkpoint is shard 0 of 1.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointShard {
+    pub index: u32,
+    pub count: u32,
+    /// Has the checkpoint's directory on the shard's node, and the size and manifest hash of this shard alone.
+    pub record: CheckpointRecord,
 }
 
 /// Identifies a checkpoint.
@@ -90,6 +99,11 @@ pub struct CheckpointLocations {
 }
 
 impl CheckpointRecord {
+    /// True if `path` is a store's URL.
+    pub fn is_durable(&self) -> bool {
+        self.path.starts_with("s3://") || self.path.starts_with("file://")
+    }
+
     pub fn key(&self, job: JobId) -> CheckpointKey {
         CheckpointKey {
             job,

@@ -19,9 +19,9 @@ pub struct CheckpointInheritance {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InheritedCheckpoint {
-    /// The job that the checkpoint comes from.
+    /// The job that the checkpoint comes from; 0 for that of `checkpoint.from`.
     pub job: JobId,
-    /// The index of the array element that inherits the checkpoint.
+    /// The index of the array element that inherits the checkpoint. `None` stands for every element that has no other.
     pub index: Option<u32>,
     /// Has epoch 0, so that it sorts before all of the new job's checkpoints.
     pub record: CheckpointRecord,
@@ -48,7 +48,7 @@ impl InheritedCheckpoint {
 
     fn from_record(job: &JobView, record: &CheckpointRecord) -> Self {
         let attempt = job.past.iter().find(|past| past.epoch == record.epoch);
-        let node = if job.spec.checkpoint.dir.is_empty() {
+        let node = if !job.spec.checkpoint.has_shared_dir() {
             job.checkpoint_locations
                 .iter()
                 .find(|location| location.epoch == record.epoch && location.step == record.step)
@@ -81,15 +81,27 @@ impl InheritedCheckpoint {
 impl CheckpointInheritance {
     /// The checkpoints for one array element; `None` if it has none.
     pub fn for_element(&self, index: u32) -> Option<Self> {
-        let checkpoints: Vec<_> = self
-            .checkpoints
-            .iter()
-            .filter(|checkpoint| checkpoint.index == Some(index))
-            .cloned()
-            .collect();
+        let with_index = |index: Option<u32>| -> Vec<InheritedCheckpoint> {
+            self.checkpoints
+                .iter()
+                .filter(|checkpoint| checkpoint.index == index)
+                .cloned()
+                .collect()
+        };
+        let own = with_index(Some(index));
+        if let Some(newest) = own.first() {
+            return Some(Self {
+                from_jobs: vec![newest.job],
+                checkpoints: own,
+            });
+        }
+        let shared = with_index(None);
+        if shared.is_empty() {
+            return None;
+        }
         Some(Self {
-            from_jobs: vec![checkpoints.first()?.job],
-            checkpoints,
+            from_jobs: Vec::new(),
+            checkpoints: shared,
         })
     }
 }

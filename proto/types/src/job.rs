@@ -161,7 +161,7 @@ impl Default for RestartSpec {
 /// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSpec {
-    /// Directory that every node can reach; each epoch writes below it. Empty: the cluster's default.
+    /// Directory that every node can reach, or an S3 URL; each epoch writes below it. Empty: the cluster's default.
     pub dir: String,
     /// How many checkpoints to keep.
     pub keep: u32,
@@ -184,6 +184,9 @@ pub struct CheckpointSpec {
     /// Checkpoints of finished jobs to resume from.
     #[serde(default)]
     pub inherits: Option<Arc<CheckpointInheritance>>,
+    /// The store URL of a checkpoint to start from, or of a directory whose newest one is meant. Empty: none.
+    #[serde(default)]
+    pub from: String,
 }
 
 impl Default for CheckpointSpec {
@@ -197,6 +200,7 @@ impl Default for CheckpointSpec {
             watch: None,
             resume: Vec::new(),
             inherits: None,
+            from: String::new(),
         }
     }
 }
@@ -451,7 +455,7 @@ impl GroupSpec {
 impl CheckpointSpec {
     fn text_bytes(&self) -> usize {
         let watch = self.watch.as_deref();
-        self.dir.len()
+        self.dir.len() + self.from.len()
             // One extra byte per word, so that empty words count too.
             + self.resume.iter().map(|word| word.len() + 1).sum::<usize>()
             + watch.map_or(0, |watch| watch.pattern.len() + watch.complete.len())

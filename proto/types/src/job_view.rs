@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::metric_series::MetricValue;
 use crate::{
-    ArrayElement, Attempt, CheckpointLocations, CheckpointRecord, FinalOutcome, IndexRanges,
-    JobDependency, JobId, JobSpec, JobState, NodeId, PastAttempt, ServiceView, StepRecord,
+    ArrayElement, Attempt, CheckpointLocations, CheckpointRecord, DurableStatus, FinalOutcome,
+    IndexRanges, JobDependency, JobId, JobSpec, JobState, NodeId, PastAttempt, ServiceView,
+    StepRecord,
 };
 
 /// Maximum number of jobs or events in one page of a response.
@@ -198,6 +199,9 @@ pub struct JobView {
     /// When the last hold or dependency that delayed the first start was lifted; 0 if there was none.
     #[serde(default)]
     pub unblocked_ms: u64,
+    /// `None` unless the job's checkpoints go to an object store.
+    #[serde(default)]
+    pub durable: Option<Box<DurableStatus>>,
 }
 
 impl JobView {
@@ -236,6 +240,7 @@ impl JobView {
             cancelled_by: String::new(),
             position: None,
             unblocked_ms: 0,
+            durable: None,
         }
     }
 }

@@ -18,6 +18,7 @@ pub mod checkpoint_watch;
 pub mod cluster_version;
 pub mod compression;
 pub mod custom_resources;
+pub mod durable;
 pub mod error;
 pub mod event;
 pub mod gateway;
@@ -91,11 +92,12 @@ pub use cause::{
 };
 pub use checkpoint::{
     CheckpointCopyOrder, CheckpointCopyStore, CheckpointFile, CheckpointHolder, CheckpointKey,
-    CheckpointLocations, CheckpointRecord,
+    CheckpointLocations, CheckpointRecord, CheckpointShard,
 };
 pub use checkpoint_watch::CheckpointWatch;
 pub use compression::GradientCompression;
 pub use custom_resources::ResourceCounts;
+pub use durable::DurableStatus;
 pub use error::{ApiError, ErrorKind};
 pub use event::ClusterEvent;
 pub use gateway::{AccessKey, GatewayRoutes, ServiceName};
@@ -132,7 +134,9 @@ pub use node::{
     GpuInfo, MasterInfo, NodeChange, NodeDrain, NodeSpec, NodeState, NodeView, TopologyLayer,
 };
 pub use node_reservation::NodeReservation;
-pub use object_store::{StoreAccess, StoreCredentials, StoreOwner, StoreUrl, StoreUrlError};
+pub use object_store::{
+    StoreAccess, StoreCredentials, StoreLocation, StoreOwner, StoreUrl, StoreUrlError,
+};
 pub use origin::{SubmitContext, TerminalSpec};
 pub use period::CalendarPeriod;
 pub use placement_report::{

@@ -3,5 +3,7 @@
 mod access;
 mod url;
 
-pub use access::{StoreAccess, StoreCredentials, StoreOwner, bucket_suffix, setting};
+pub use access::{
+    StoreAccess, StoreCredentials, StoreLocation, StoreOwner, bucket_suffix, setting,
+};
 pub use url::{StoreUrl, StoreUrlError, checkpoint_url, job_dir_url};

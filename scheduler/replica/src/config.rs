@@ -2,6 +2,7 @@
 
 use berth_types::{MasterId, MasterInfo};
 
+use super::object_store::SiteStore;
 use super::pools::PoolConfig;
 use berth_planner::PlanLimits;
 use berth_state::health::HealthRules;
@@ -65,6 +66,7 @@ pub struct ReplicaConfig {
     pub pools: Vec<PoolConfig>,
     /// Which health warnings take hardware out of service, and which are ignored.
     pub health: HealthRules,
+    pub site_store: Option<SiteStore>,
 }
 
 /// The initial identity and membership of a new cluster.
@@ -109,6 +111,7 @@ impl Default for ReplicaConfig {
             },
             pools: Vec::new(),
             health: HealthRules::default(),
+            site_store: None,
         }
     }
 }

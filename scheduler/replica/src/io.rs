@@ -11,6 +11,7 @@ use berth_raft::PersistBatch;
 use berth_types::{ClusterEvent, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
 use bytes::Bytes;
 
+use crate::object_store::{StoreAnswer, StoreRequest};
 use crate::peer::PeerMessage;
 use crate::pools::ProviderRequest;
 use crate::reads::PreparedRead;
@@ -88,6 +89,8 @@ pub enum Input {
         /// Whether the provider succeeded. After a launch, the node is then booting.
         ok: bool,
     },
+    /// Answer to [`Effect::AskStore`].
+    StoreAnswer(Box<StoreAnswer>),
     /// Answer to [`Effect::CheckState`]: the first broken invariant.
     StateChecked(Option<String>),
     /// Answer to [`Effect::TakeSnapshot`].
@@ -135,6 +138,8 @@ pub enum Effect {
         node: String,
         request: ProviderRequest,
     },
+    /// Run this on an object store off the event loop, then feed [`Input::StoreAnswer`], also after a failure.
+    AskStore(Box<StoreRequest>),
     /// Answer a client of this master.
     Reply {
         /// The request's id.

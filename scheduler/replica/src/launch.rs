@@ -8,7 +8,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo};
 use berth_types::{
     Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, JobId, JobSpec, NodeId,
-    Rank, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
+    Rank, SecretValue, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
 };
 
 use berth_template::{ExpandedJob, JobInstance};
@@ -166,7 +166,7 @@ impl WorldLayout {
             idle_command: IDLE_COMMAND.map(String::from).into(),
             master_port: attempt.master_port,
             envs: world::take_envs(&mut rendered),
-            checkpoint_dir: checkpoint_subdir(&rendered.checkpoint_dir, job.id, epoch),
+            checkpoint_dir: checkpoint_subdir(&rendered.checkpoint_dir, job, epoch),
             rendered,
             resume_from: older.cloned().collect(),
             addresses: addresses.into(),
@@ -217,12 +217,12 @@ pub(super) fn probe_with_port(probe: &ServiceProbe, port: u16) -> ServiceProbe {
     }
 }
 
-/// A subdirectory of the job's checkpoint directory; empty if the job names none.
-fn checkpoint_subdir(dir: &str, job: JobId, rest: std::fmt::Arguments<'_>) -> String {
-    if dir.is_empty() {
-        String::new()
+/// A subdirectory of the job's checkpoint directory; empty if tasks write into the agent's own.
+fn checkpoint_subdir(dir: &str, job: &Job, rest: std::fmt::Arguments<'_>) -> String {
+    if job.spec.checkpoint.has_shared_dir() {
+        format!("{}/job-{}/{rest}", dir.trim_end_matches('/'), job.id)
     } else {
-        format!("{}/job-{job}/{rest}", dir.trim_end_matches('/'))
+        String::new()
     }
 }
 
@@ -474,7 +474,7 @@ impl<'a> LaunchBuilder<'a> {
         Arc::make_mut(&mut launch.env).insert("BERTH_COPY".to_owned(), "1".to_owned());
         launch.checkpoint_dir = checkpoint_subdir(
             &layout.rendered.checkpoint_dir,
-            job.id,
+            job,
             format_args!("copy-of-{rank}/epoch-{}", attempt.epoch),
         );
         launch
@@ -497,6 +497,14 @@ fn restart_count(spec: &JobSpec, attempt: &Attempt) -> u32 {
     }
 }
 
+/// The sealed batch script, if this task runs one.
+fn script_for(state: &State, job: &Job, task: &TaskRecord) -> Option<SecretValue> {
+    if waits_for_steps(&job.spec, task) {
+        return None;
+    }
+    state.script_payload_of(job)
+}
+
 fn build_launch(
     state: &State,
     layout: &WorldLayout,
@@ -512,11 +520,6 @@ fn build_launch(
     let rank = task.placement.rank.0 as usize - outsiders;
     let local = layout.nodes.get(&task.placement.node);
     let is_idle = waits_for_steps(spec, task);
-    let script = if is_idle {
-        None
-    } else {
-        state.script_payload_of(job)
-    };
     let launch = LaunchTask {
         key: task_key(job, attempt, task),
         job_name: layout.rendered.name.clone(),
@@ -555,7 +558,7 @@ fn build_launch(
         element: layout.element,
         peers: Arc::clone(&layout.peers),
         setup: layout.rendered.setup.clone(),
-        secrets: super::secrets::with_script(&layout.secrets, script),
+        secrets: super::secrets::with_script(&layout.secrets, script_for(state, job, task)),
         batch: layout.batch.clone(),
         submitted_ms: job.submitted_ms,
         origin: spec.origin.clone(),
@@ -563,6 +566,7 @@ fn build_launch(
         usable_millicpu: usable_millicpu(state, spec, task),
         queue: spec.queue.clone(),
         joins: false,
+        stores: None,
         gradient_compression: spec.gradient_compression,
     };
     world::apply_role(launch, layout, spec, &spec.groups[group])

@@ -28,6 +28,7 @@
 //! - **Arrivals share a round when nothing fits**, so a flood of submissions costs the leader little. Any event that
 //!   frees capacity starts a round at once.
 
+pub mod object_store;
 pub mod stragglers;
 
 mod agents;
@@ -288,6 +289,7 @@ impl Replica {
             Input::Provided { node, request, ok } => {
                 self.if_leading(|leader| leader.on_provider_result(&node, request, ok));
             }
+            Input::StoreAnswer(_) => {}
             Input::StateChecked(violation) => self.on_state_checked(violation),
             Input::SnapshotTaken { index, data } => self.on_snapshot_taken(index, data, out),
         }

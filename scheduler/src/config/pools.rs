@@ -139,12 +139,14 @@ fn read_node_template(section: &mut ConfigSection<'_>) -> NodeSpec {
         nvlink_group: 0,
         numa: 0,
     };
-    NodeSpec {
+    let mut node = NodeSpec {
         millicpu: u32::try_from(cpus.unwrap_or(0).saturating_mul(1_000)).unwrap_or(u32::MAX),
         mem_bytes: mem_bytes.unwrap_or(0),
         gpus: (0..gpus).map(gpu).collect(),
         port_first: ASSUMED_FIRST_PORT,
         port_count: ASSUMED_PORT_COUNT,
         ..NodeSpec::default()
-    }
+    };
+    node.admission.capabilities.object_store = true;
+    node
 }

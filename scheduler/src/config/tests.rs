@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use berth_types::MasterId;
+use berth_types::{MasterId, StoreCredentials};
 
 use super::{ConfigError, LogFormat, MasterConfig};
 
@@ -271,5 +271,60 @@ fn metrics_address_must_be_loopback() {
         };
         assert_eq!(field, "metrics");
         assert!(message.contains("at the address of `listen`"), "{message}");
+    }
+}
+
+#[test]
+fn object_store_errors_name_their_key() {
+    for (keys, field) in [
+        ("url = 'gs://lab'", "url"),
+        ("region = 'eu-west-1'", "url"),
+        ("url = 's3://lab'\nendpoint = 'store:9000'", "endpoint"),
+        ("allowed_endpoints = ['aws', '*']", "allowed_endpoints[1]"),
+    ] {
+        let errors = validation_errors(&format!("{VALID}[object_store]\n{keys}"));
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert_eq!(errors[0].0, format!("object_store.{field}"));
+    }
+}
+
+#[test]
+fn site_credentials_are_reread_in_either_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("credentials");
+    let text = format!("{VALID}[object_store]\nurl = 's3://lab'\ncredentials_file = {file:?}");
+    let config = parse(&text).unwrap().object_store;
+    let secret_key = |content: &str| -> Result<String, String> {
+        std::fs::write(&file, content).unwrap();
+        Ok(config.site_access()?.credentials()?.secret_access_key)
+    };
+    let other = "[other]\naws_access_key_id = x\naws_secret_access_key = y\n";
+    assert!(secret_key(other).is_err());
+    let ini = format!("{other}[default]\naws_access_key_id = a\naws_secret_access_key = b=\n");
+    assert_eq!(secret_key(&ini).unwrap(), "b=");
+    let shell = "AWS_ACCESS_KEY_ID=c\nexport AWS_SECRET_ACCESS_KEY='d'\n";
+    assert_eq!(secret_key(shell).unwrap(), "d");
+}
+
+#[test]
+fn allowed_endpoints_match_whole_addresses() {
+    let text = format!("{VALID}[object_store]\nallowed_endpoints = ['aws', 'https://s3.example']");
+    let config = parse(&text).unwrap().object_store;
+    for (endpoint, region, is_allowed) in [
+        ("", "eu-west-1", true),
+        ("", "other.example/", false),
+        ("https://S3.example/", "", true),
+        ("https://s3.example.test", "", false),
+    ] {
+        let credentials = StoreCredentials {
+            endpoint: endpoint.into(),
+            region: region.into(),
+            ..StoreCredentials::default()
+        };
+        assert_eq!(
+            config.check_allowed(&credentials).is_ok(),
+            is_allowed,
+            "{endpoint} {region}"
+        );
     }
 }

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::access::{caller, check_identity};
+use super::store_access::SessionStores;
 use super::{ResponseStream, api_status, job_certificates, secrets};
 use crate::inbox::{AgentHello, InboxMessage};
 use crate::sessions::{PipeEvent, ToAgent, outbox};
@@ -47,6 +48,7 @@ impl v1::agents_server::Agents for AgentsService {
         let node = hello.spec.name.clone();
         // A node that accepts only certain users' jobs is treated as run by a user.
         let is_personal = !hello.spec.admission.users.is_empty();
+        let mut stores = SessionStores::new(hello.spec.admission.clone());
         let (datasets, updates) = watch::channel(None);
         if hello.spec.admission.capabilities.datasets {
             tokio::spawn(record_datasets(self.0.clone(), node.clone(), updates));
@@ -83,6 +85,7 @@ impl v1::agents_server::Agents for AgentsService {
                     shared.sessions.add(&node, session, outbox, supports_pipes);
                 }
                 secrets::unseal_for_launches(&shared, directive);
+                stores.fill(&shared, directive);
                 job_certificates::add_to_launches(&shared, directive);
                 if !supports_origin {
                     berth_proto::convert::legacy_launch::downgrade_tasks(&mut directive.launch);

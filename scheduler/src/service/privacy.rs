@@ -214,6 +214,7 @@ impl ResponseRedactor {
         }
         job.checkpoints.clear();
         job.checkpoint_locations.clear();
+        job.durable = None;
         job.progress = None;
         job.parameters.clear();
         job.metrics.clear();

@@ -21,7 +21,6 @@ pub(super) struct SecretsService(pub(super) MasterContext);
 
 /// Decrypts the secrets of the tasks that `directive` launches.
 pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Directive) {
-    let id = shared.id;
     // Loading reads a file, so do it only once, and only if a task has secrets.
     let mut loaded_keys = None;
     for launch in &mut directive.launch {
@@ -29,10 +28,6 @@ pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Direct
             continue;
         }
         let keys = loaded_keys.get_or_insert_with(|| load_keys_for_tasks(shared));
-        let missing_key = |name: &str| {
-            let hint = "set it again, or ask an admin about `secret_keys`";
-            format!("master {id} has no key that decrypts the secret `{name}`: {hint}")
-        };
         let open = |TaskSecret { name, value }: TaskSecret| {
             let value = value.and_then(|sealed| {
                 let keys = keys.as_ref().map_err(String::clone)?;
@@ -41,7 +36,7 @@ pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Direct
                 } else {
                     keys.open(&launch.user, &name, &sealed)
                 };
-                opened.ok_or_else(|| missing_key(&name))
+                opened.ok_or_else(|| missing_key(shared, &name))
             });
             TaskSecret { name, value }
         };
@@ -49,8 +44,14 @@ pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Direct
     }
 }
 
+pub(super) fn missing_key(shared: &MasterContext, name: &str) -> String {
+    let id = shared.id;
+    let hint = "set it again, or ask an admin about `secret_keys`";
+    format!("master {id} has no key that decrypts the secret `{name}`: {hint}")
+}
+
 /// The error is the message that tasks get in place of their secrets.
-fn load_keys_for_tasks(shared: &MasterContext) -> Result<SealingKeys, String> {
+pub(super) fn load_keys_for_tasks(shared: &MasterContext) -> Result<SealingKeys, String> {
     let id = shared.id;
     shared.sealing_keys().map_err(|error| {
         let why = berth_tls::describe_failure(&error);

@@ -222,6 +222,8 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "files_digest",
     "owner_result",
     "may_resume",
+    "from",
+    "object_store",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same

@@ -100,6 +100,7 @@ fn base_view(job: &Job, state: JobState) -> JobView {
         service: None,
         borrowed_milligpu: 0,
         expected_start: None,
+        durable: None,
         position: None,
     }
 }

@@ -159,6 +159,7 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
     text.push_str(&steps_text(printer, job, now_ms));
     text.push_str(&past_attempts_text(printer, job));
     text.push_str(&checkpoints_text(printer, job));
+    text.push_str(&durable_text(job));
     CommandOutput {
         text,
         json: full(job),
@@ -440,6 +441,23 @@ fn checkpoints_text(printer: &OutputPrinter, job: &JobView) -> String {
     let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
     let table = printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]);
     format!("\ncheckpoints\n{table}")
+}
+
+fn durable_text(job: &JobView) -> String {
+    let Some(durable) = &job.durable else {
+        return String::new();
+    };
+    let mut text = match durable.checkpoints.first() {
+        Some(newest) => format!("\nlast durable step {}, at {}\n", newest.step, newest.path),
+        None => format!("\nno durable step in {}\n", durable.url),
+    };
+    if let Some(step) = durable.uploading_step {
+        text.push_str(&format!("uploading step {step}\n"));
+    }
+    if !durable.error.is_empty() {
+        text.push_str(&format!("store error: {}\n", durable.error));
+    }
+    text
 }
 
 fn checkpoint_row(job: &JobView, checkpoint: &CheckpointRecord) -> Vec<String> {

@@ -114,6 +114,7 @@ fn capabilities(node: &NodeView) -> Vec<&'static str> {
         (supports.images, "images"),
         (supports.datasets, "datasets"),
         (supports.services, "services"),
+        (supports.object_store, "object_store"),
     ];
     flags
         .into_iter()

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use berth_api::{MasterView, WhyView};
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointLocations, CheckpointRecord, ClusterEvent, Epoch,
-    FinalOutcome, GpuInfo, GpuShare, GroupSpec, HealthLogEntry, HealthStage, HealthView,
-    IsolationKind, JobId, JobProgress, JobSpec, JobState, JobView, MasterId, MasterInfo, NO_LIMIT,
-    NodeId, NodeSpec, NodeState, NodeView, PastAttempt, QueueQuota, QueueView, Rank, TaskIsolation,
-    TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointLocations, CheckpointRecord, ClusterEvent,
+    DurableStatus, Epoch, FinalOutcome, GpuInfo, GpuShare, GroupSpec, HealthLogEntry, HealthStage,
+    HealthView, IsolationKind, JobId, JobProgress, JobSpec, JobState, JobView, MasterId,
+    MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView, PastAttempt, QueueQuota,
+    QueueView, Rank, TaskIsolation, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 use serde_json::Value;
 
@@ -264,6 +264,25 @@ fn full_job_json_has_attempts_checkpoints_and_progress() {
     assert_eq!(full["checkpoints"][0]["copied_to"][0], "n3");
     assert_eq!(full["progress"]["loss"], 0.25);
     assert_eq!(full["spec"]["restart"]["backoff_seconds"], 1.0);
+}
+
+#[test]
+fn job_detail_shows_last_durable_step() {
+    let mut view = running(7);
+    let path = "s3://lab/step-100".to_owned();
+    view.durable = Some(Box::new(DurableStatus {
+        url: "s3://lab".into(),
+        checkpoints: vec![CheckpointRecord {
+            path,
+            ..view.checkpoints[0].clone()
+        }],
+        uploading_step: Some(200),
+        error: "503".into(),
+    }));
+    let output = job::detail(&printer(OutputFormat::Json), &view, T0 + 3_600_000);
+    let end = "last durable step 100, at s3://lab/step-100\nuploading step 200\nstore error: 503\n";
+    assert!(output.text.ends_with(end), "{}", output.text);
+    assert_eq!(output.json["durable"]["last_step"], 100);
 }
 
 #[test]

@@ -8,7 +8,13 @@ pub static CHECKPOINT: &[KeySpec] = &[
         "dir",
         ValueKind::Path,
         "the node's disk",
-        "A directory on shared storage, or a node-local directory if `copies` is set",
+        "`s3://BUCKET/PREFIX`, a directory on shared storage, or a node-local directory if `copies` is set",
+    ),
+    key(
+        "from",
+        ValueKind::Path,
+        "none",
+        "The URL of a durable checkpoint to start from, or of a prefix whose newest checkpoint is meant",
     ),
     key(
         "keep",
@@ -34,7 +40,7 @@ pub static CHECKPOINT: &[KeySpec] = &[
     key(
         "copies",
         ValueKind::Integer { min: 0, max: 3 },
-        "1, or 0 with `dir`",
+        "1, or 0 with a path in `dir`",
         "How many other nodes get a copy, up to 3",
     ),
     key(

@@ -68,7 +68,7 @@ pub(super) fn has_failed(job: &Job) -> bool {
 /// out to be local, so it must have served another node before.
 pub(super) fn can_change_nodes(job: &Job) -> bool {
     let checkpoint = &job.spec.checkpoint;
-    if checkpoint.dir.is_empty() || checkpoint.copies.is_some_and(|copies| copies > 0) {
+    if !checkpoint.has_shared_dir() || checkpoint.copies.is_some_and(|copies| copies > 0) {
         return true;
     }
 

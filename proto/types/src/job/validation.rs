@@ -7,7 +7,7 @@ use super::{
     GroupSpec, JobSpec, MAX_GRACE_MS, MAX_GROUPS, MAX_ITEMS, MAX_NAME_LEN, MAX_TEXT_BYTES,
     MAX_WORKERS,
 };
-use crate::cluster_version::RELEASE_0_3;
+use crate::cluster_version::{RELEASE_0_3, RELEASE_0_5};
 use crate::resources::MAX_PORTS;
 use crate::slurm_job::MAX_COMMENT_BYTES;
 use crate::units::exact_duration;
@@ -51,6 +51,9 @@ impl JobSpec {
         let has_templates = version >= TEMPLATES_SINCE;
         self.validate_groups(has_templates && self.has_head(), &mut errors);
         self.validate_text(has_templates, &mut errors);
+        if version >= RELEASE_0_5 {
+            self.validate_checkpoint_urls(&mut errors);
+        }
         if has_templates {
             self.validate_launch(&mut errors);
         }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::TaskSecret;
+use crate::{StoreUrl, TaskSecret};
 
 /// The names of a store's settings, which are those of AWS's environment variables.
 pub mod setting {
@@ -57,6 +57,13 @@ pub struct StoreAccess {
     pub region: String,
 }
 
+/// A URL, and the means to reach it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreLocation {
+    pub url: StoreUrl,
+    pub access: StoreAccess,
+}
+
 /// A store's settings in plaintext. An empty one is unset, and requests without keys are anonymous.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct StoreCredentials {
@@ -78,6 +85,25 @@ impl fmt::Debug for StoreCredentials {
 }
 
 impl StoreAccess {
+    /// The site's access on behalf of `user`, before the master fills it in.
+    pub fn site(user: &str) -> Self {
+        Self {
+            owner: StoreOwner::Site,
+            user: user.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Drops all settings, so that [`Self::credentials`] fails with `reason`.
+    pub fn deny(&mut self, reason: String) {
+        self.endpoint.clear();
+        self.region.clear();
+        self.settings = vec![TaskSecret {
+            name: setting::ACCESS_KEY_ID.to_owned(),
+            value: Err(reason),
+        }];
+    }
+
     /// Reads the settings, once they are unsealed. The error contains no value.
     pub fn credentials(&self) -> Result<StoreCredentials, String> {
         let mut credentials = StoreCredentials {
@@ -129,7 +155,7 @@ impl StoreAccess {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::SecretValue;
+    use crate::{NodeAdmission, SecretValue};
 
     fn access(settings: &[(&str, &str)]) -> StoreAccess {
         let mut access = StoreAccess::default();
@@ -153,6 +179,23 @@ mod tests {
         assert_eq!(credentials.access_key_id, "dummy-id");
         assert_eq!(credentials.secret_access_key, "dummy-key");
         assert!(!format!("{access:?} {credentials:?}").contains("dummy"));
+    }
+
+    #[test]
+    fn personal_node_gets_only_its_users_keys() {
+        let of_user = |user: &str| StoreAccess {
+            user: user.to_owned(),
+            ..StoreAccess::default()
+        };
+        let accesses = [StoreAccess::site("ada"), of_user("bob"), of_user("ada")];
+        let allowed =
+            |node: &NodeAdmission| accesses.each_ref().map(|access| node.may_use_store(access));
+        let mut node = NodeAdmission::default();
+        assert_eq!(allowed(&node), [false; 3]);
+        node.capabilities.object_store = true;
+        assert_eq!(allowed(&node), [true; 3]);
+        node.users.push("ada".to_owned());
+        assert_eq!(allowed(&node), [false, false, true]);
     }
 
     #[test]

@@ -214,7 +214,7 @@ impl Leader<'_> {
 
 /// Whether a job's checkpoints may be out of other nodes' reach: it names no directory, or requests copies.
 fn may_use_local_disk(job: &Job) -> bool {
-    job.spec.checkpoint.dir.is_empty() || desired_copies(job) > 0
+    !job.spec.checkpoint.has_shared_dir() || desired_copies(job) > 0
 }
 
 /// The number of copies per checkpoint. On a node's local disk it defaults to one, so that the checkpoint survives the
@@ -222,7 +222,7 @@ fn may_use_local_disk(job: &Job) -> bool {
 fn desired_copies(job: &Job) -> usize {
     match job.spec.checkpoint.copies {
         Some(copies) => copies as usize,
-        None if job.spec.checkpoint.dir.is_empty() => 1,
+        None if !job.spec.checkpoint.has_shared_dir() => 1,
         None => 0,
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::{CheckpointInterval, Directive, PreemptionNotice, SignalTime};
-use berth_types::cluster_version::RELEASE_0_3;
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5};
 use berth_types::{
     AllocationKind, Attempt, AttemptPhase, Epoch, JobId, JobProgress, NodeId, StopCause,
     StopNotice, TaskExit, TaskInventory, TaskKey, TaskPhase,
@@ -105,6 +105,7 @@ impl Leader<'_> {
                 // 0 orders no reboot.
                 reboot: rebooting_incarnation(self.state, session).unwrap_or(0),
                 knows_resizing: self.state.cluster_version >= RELEASE_0_3,
+                knows_stores: self.state.cluster_version >= RELEASE_0_5,
                 masters,
                 revoked,
                 revoked_people,
@@ -147,6 +148,8 @@ fn is_empty(directive: &Directive) -> bool {
         && directive.standbys.is_empty()
         && directive.drop_standbys.is_empty()
         && directive.deliveries.is_empty()
+        && directive.uploads.is_empty()
+        && directive.cancel_uploads.is_empty()
 }
 
 /// The parts of the leader's memory that decide when tasks checkpoint and stop.

@@ -173,6 +173,7 @@ impl Leader<'_> {
                         self.proposals.push(command, None);
                     }
                 }
+                TaskEvent::ShardVerified(_) | TaskEvent::UploadEnded(_) => {}
                 TaskEvent::CopyStore(store) => self.on_copy_store(id, store),
                 TaskEvent::CopyFailed { checkpoint, .. } => self.on_copy_failed(id, checkpoint),
                 TaskEvent::Host(report) => self.on_host_report(id, report),

@@ -7,7 +7,7 @@ use berth_agent_protocol::{AgentReport, CloseCause, Directive, Tombstone};
 use berth_state::Node;
 use berth_state::codec::{self, RecordLayout};
 use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
-use berth_types::cluster_version::RELEASE_0_3;
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5};
 use berth_types::{
     CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
     NodeAdmission, NodeId, NodeSpec, ResourceCounts, TaskKey,
@@ -132,6 +132,9 @@ fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec
         let abilities = &mut Arc::make_mut(&mut spec).admission.capabilities;
         abilities.services = false;
         abilities.scripts = false;
+    }
+    if cluster_version < RELEASE_0_5 && spec.admission.capabilities.object_store {
+        Arc::make_mut(&mut spec).admission.capabilities.object_store = false;
     }
     if cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
         Arc::make_mut(&mut spec).counted = ResourceCounts::default();

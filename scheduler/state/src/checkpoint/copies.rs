@@ -53,7 +53,8 @@ pub fn reachable_checkpoints<'a>(
         let Some(copies) = state.checkpoint_copies.get(&record.key(job.id)) else {
             return true;
         };
-        let is_node_local = job.spec.checkpoint.dir.is_empty() && copies.holders().next().is_some();
+        let is_node_local =
+            !job.spec.checkpoint.has_shared_dir() && copies.holders().next().is_some();
         !is_node_local || !copies.holders().all(is_lost)
     };
     job.checkpoints.iter().filter(is_reachable)

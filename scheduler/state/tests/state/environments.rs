@@ -61,6 +61,7 @@ fn register_node(users: &[&str], has_runtime: bool) -> Command {
             datasets: true,
             services: true,
             scripts: false,
+            object_store: false,
         },
         ..NodeAdmission::default()
     };

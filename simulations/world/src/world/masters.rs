@@ -282,6 +282,7 @@ impl ChaosSim<'_> {
                     .schedule_in(FETCH_AFTER_GAP_MS, ChaosEvent::HistoryFetch(master));
             }
             Effect::Provide { node, request, .. } => self.call_provider(master, node, request),
+            Effect::AskStore(_) => {}
             Effect::Publish(_) if self.hosts[host_index].cluster == ClusterKind::Impostor => {}
             Effect::Publish(events) => {
                 let verdict = self.checkers.events.on_published(&events);
@@ -520,6 +521,7 @@ fn effect_class(effect: &Effect) -> u64 {
         Effect::AskPolicy { .. } => 3,
         Effect::Reply { .. } => 4,
         Effect::Provide { .. } => 6,
+        Effect::AskStore(_) => 7,
         // These share a store, so a lookup must see earlier appends.
         Effect::AppendHistory(..) | Effect::Read(_) | Effect::HistoryGap { .. } => 5,
         Effect::Publish(_) => 8,

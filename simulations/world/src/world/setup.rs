@@ -53,6 +53,7 @@ impl<'p> ChaosSim<'p> {
         }
         for node in &mut nodes {
             node.admission.capabilities.services = true;
+            node.admission.capabilities.object_store = true;
         }
 
         let mut sim = ChaosSim::empty(options, workload, policies, verbose);

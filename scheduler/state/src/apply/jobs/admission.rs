@@ -25,6 +25,7 @@ impl Transition<'_> {
         needs.capabilities.services =
             JobKind::from_spec(spec).serves_requests() || spec.has_roles();
         needs.capabilities.scripts = JobKind::from_spec(spec).is_slurm();
+        needs.capabilities.object_store = spec.needs_checkpoint_store();
 
         let mut spec = spec
             .without_payload()

@@ -1,0 +1,259 @@
+//! Where a job's durable checkpoints go, whose keys open a URL, and what the leader asks its shell to do in a store.
+
+use std::collections::BTreeMap;
+
+use berth_state::{Job, State};
+use berth_template::JobInstance;
+use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::object_store::{bucket_suffix, job_dir_url, setting};
+use berth_types::{
+    CheckpointKey, CheckpointRecord, Epoch, JobId, JobSpec, SealedSecret, StoreAccess,
+    StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
+};
+
+/// The site's store, without its credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SiteStore {
+    pub url: StoreUrl,
+    /// Whether it takes the checkpoints of jobs without a `checkpoint.dir`.
+    pub checkpoints: bool,
+    /// How long a job's objects stay after its end.
+    pub retention_ms: u64,
+}
+
+impl SiteStore {
+    /// `checkpoints/USER`. A name of more or less than one segment would overlap with other users' directories.
+    pub fn checkpoint_root(&self, user: &str) -> Result<StoreUrl, StoreUrlError> {
+        if user.is_empty() || user.contains('/') {
+            return Err(StoreUrlError::Segment);
+        }
+        self.url.join("checkpoints")?.join(user)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreRequest {
+    pub job: JobId,
+    /// The job's directory. Its access is still sealed.
+    pub job_dir: StoreLocation,
+    pub operation: StoreOperation,
+}
+
+/// Each is idempotent, since this or a later leader may repeat it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoreOperation {
+    /// Merges the manifests of the uploaded shards, and yields the one durable record.
+    Commit {
+        epoch: Epoch,
+        step: u64,
+        shards: u32,
+    },
+    /// Deletes checkpoints and abandoned uploads, and yields no record.
+    Prune {
+        /// This and all later ones stay. `None` sets no bound.
+        before: Option<CheckpointKey>,
+        keep: Vec<CheckpointKey>,
+    },
+    /// Yields the committed checkpoints, newest first.
+    List { limit: usize },
+}
+
+/// Repeats the request's job and operation, since it may arrive in a later term.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreAnswer {
+    pub job: JobId,
+    pub operation: StoreOperation,
+    pub result: Result<Vec<CheckpointRecord>, StoreFailure>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreFailure {
+    /// An object is missing, corrupt or in conflict, so repeating the operation alone cannot help.
+    pub is_damage: bool,
+    pub reason: String,
+}
+
+/// The directory of a job's durable checkpoints, or `None` if it is not to have any. Expands the job's templates.
+pub fn job_store_dir(
+    state: &State,
+    site: Option<&SiteStore>,
+    job: &Job,
+) -> Result<Option<StoreUrl>, StoreUrlError> {
+    let settings = &job.spec.checkpoint;
+    let root = if settings.has_store_dir() {
+        StoreUrl::parse(&expanded_dir(state, job))?
+    } else if let Some(site) = site
+        && site.checkpoints
+        && !settings.has_shared_dir()
+        && settings.copies != Some(0)
+        && job.kind().is_run_by_agents()
+        && state.cluster_version >= RELEASE_0_5
+    {
+        site.checkpoint_root(&job.spec.user)?
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(job_dir_url(&root, job.id, job.submitted_ms)))
+}
+
+fn expanded_dir(state: &State, job: &Job) -> String {
+    let empty = BTreeMap::new();
+    let mut instance = JobInstance {
+        id: job.id,
+        element: job.element,
+        parameters: job.parameters.as_deref().unwrap_or(&empty),
+    };
+    // A rerun of some elements presents itself as the original array.
+    if let Some(element) = &mut instance.element
+        && let Some(parent) = state.job(element.array)
+        && let Some(array) = &parent.spec.array
+    {
+        element.array = array.identity(element.array).id;
+    }
+    berth_template::expand_job(&job.spec, instance).checkpoint_dir
+}
+
+/// The access to a checkpoint's URL. It is the site's only under the user's own directory in the site's store, and never
+/// under the job's `checkpoint.dir`.
+pub fn checkpoint_access<'a>(
+    site: Option<&SiteStore>,
+    spec: &JobSpec,
+    url: &StoreUrl,
+    secrets: impl IntoIterator<Item = &'a SealedSecret>,
+) -> StoreAccess {
+    let own_dir = spec.checkpoint.store_prefix();
+    if let Some(site) = site
+        && let Ok(root) = site.checkpoint_root(&spec.user)
+        && root.contains(url)
+        && own_dir.is_none_or(|dir| !dir.contains(url))
+    {
+        return StoreAccess::site(&spec.user);
+    }
+    user_access(spec, url, secrets)
+}
+
+/// The access to `url` with the user's own `secrets`, still sealed. Those for the bucket replace the general ones as a
+/// set. An endpoint or region in the job's `env` ranks between the two.
+pub fn user_access<'a>(
+    spec: &JobSpec,
+    url: &StoreUrl,
+    secrets: impl IntoIterator<Item = &'a SealedSecret>,
+) -> StoreAccess {
+    let suffix = bucket_suffix(url.bucket().unwrap_or_default());
+    let mut general = Vec::new();
+    let mut for_bucket = Vec::new();
+    let mut bucket_names = Vec::new();
+    for secret in secrets {
+        let name = secret
+            .name
+            .strip_suffix(suffix.as_str())
+            .unwrap_or(&secret.name);
+        if secret.user != spec.user || !setting::ALL.contains(&name) {
+            continue;
+        }
+        let sealed = TaskSecret {
+            name: secret.name.clone(),
+            value: Ok(secret.sealed.clone()),
+        };
+        if name == secret.name {
+            general.push(sealed);
+        } else {
+            for_bucket.push(sealed);
+            bucket_names.push(name);
+        }
+    }
+    let from_env = |names: [&'static str; 2]| {
+        if names.iter().any(|name| bucket_names.contains(name)) {
+            return String::new();
+        }
+        let value = names.iter().find_map(|name| spec.env.get(*name));
+        value.cloned().unwrap_or_default()
+    };
+    let mut access = StoreAccess {
+        owner: StoreOwner::User,
+        user: spec.user.clone(),
+        settings: if for_bucket.is_empty() {
+            general
+        } else {
+            for_bucket
+        },
+        endpoint: from_env(setting::ENDPOINT),
+        region: from_env(setting::REGION),
+    };
+    if url.bucket().is_none() {
+        access.deny(format!(
+            "{url} is not among your checkpoints in the site's store: give an s3:// URL"
+        ));
+    }
+    access
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn url(text: &str) -> StoreUrl {
+        StoreUrl::parse(text).expect(text)
+    }
+
+    fn job_of_ada() -> JobSpec {
+        JobSpec {
+            user: "ada".into(),
+            ..JobSpec::default()
+        }
+    }
+
+    #[test]
+    fn site_keys_open_only_the_users_own_checkpoints() {
+        let site = SiteStore {
+            url: url("s3://site"),
+            checkpoints: true,
+            retention_ms: 1,
+        };
+        for (dir, key, owner) in [
+            ("", "checkpoints/ada/job-1-2", StoreOwner::Site),
+            ("s3://lab", "checkpoints/ada", StoreOwner::Site),
+            ("s3://site/{x}", "checkpoints/ada/job-1-2", StoreOwner::User),
+            ("", "checkpoints/adam/job-1-2", StoreOwner::User),
+            ("", "checkpoints", StoreOwner::User),
+            ("", "backups", StoreOwner::User),
+        ] {
+            let mut spec = job_of_ada();
+            spec.checkpoint.dir = dir.into();
+            let target = site.url.join(key).expect(key);
+            assert_eq!(
+                checkpoint_access(Some(&site), &spec, &target, []).owner,
+                owner,
+                "{dir} {key}"
+            );
+        }
+        assert!(
+            user_access(&job_of_ada(), &url("/srv/other"), [])
+                .credentials()
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn bucket_secrets_replace_general_ones_as_a_set() {
+        let secrets = ["AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL__MY_LAB", "HF_TOKEN"].map(|name| {
+            SealedSecret {
+                user: "ada".into(),
+                name: name.into(),
+                ..SealedSecret::default()
+            }
+        });
+        let mut spec = job_of_ada();
+        spec.env
+            .insert("AWS_ENDPOINT_URL".into(), "from env".into());
+        for (bucket, name, endpoint) in [
+            ("s3://my-lab", "AWS_ENDPOINT_URL__MY_LAB", ""),
+            ("s3://other", "AWS_SESSION_TOKEN", "from env"),
+        ] {
+            let access = user_access(&spec, &url(bucket), &secrets);
+            assert_eq!(access.settings.len(), 1);
+            assert_eq!(access.settings[0].name, name);
+            assert_eq!(access.endpoint, endpoint);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The `[object_store]` table, and the files that it names.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use berth_config::ConfigSection;
+use berth_replica::object_store::SiteStore;
+use berth_types::object_store::setting;
+use berth_types::{SecretValue, StoreAccess, StoreCredentials, StoreUrl, TaskSecret};
+
+const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 86_400);
+/// In `allowed_endpoints`, stands for a store that names no endpoint.
+const AWS: &str = "aws";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObjectStoreConfig {
+    /// `None` without a `url`.
+    pub site: Option<SiteStore>,
+    /// Empty for AWS.
+    pub endpoint: String,
+    pub region: String,
+    /// CA certificates for `endpoint`.
+    pub ca_file: Option<PathBuf>,
+    /// Without it, requests are anonymous.
+    pub credentials_file: Option<PathBuf>,
+    /// The endpoints that users' own stores may have; any if `None`.
+    pub allowed_endpoints: Option<Vec<String>>,
+}
+
+pub(super) fn read(mut section: ConfigSection<'_>) -> ObjectStoreConfig {
+    let url = section.non_empty_text("url").and_then(|text| {
+        let parsed =
+            StoreUrl::parse(&text).map_err(|error| (error.to_string(), error.hint().to_owned()));
+        section.ok_or_report("url", parsed)
+    });
+    let checkpoints = section.flag("checkpoints").unwrap_or(true);
+    let retention_ms = super::ms(section.duration("retention").unwrap_or(DEFAULT_RETENTION));
+    if retention_ms == 0 {
+        section.add_error("retention", "zero", "such as \"7d\"");
+    }
+    let has_bucket = url.as_ref().is_some_and(|url| url.bucket().is_some());
+    let config = ObjectStoreConfig {
+        site: url.map(|url| SiteStore {
+            url,
+            checkpoints,
+            retention_ms,
+        }),
+        endpoint: section.non_empty_text("endpoint").unwrap_or_default(),
+        region: section.non_empty_text("region").unwrap_or_default(),
+        ca_file: section.absolute_path("ca_file").map(PathBuf::from),
+        credentials_file: section.absolute_path("credentials_file").map(PathBuf::from),
+        allowed_endpoints: section.texts("allowed_endpoints"),
+    };
+    let has_s3_keys = !config.endpoint.is_empty()
+        || !config.region.is_empty()
+        || config.ca_file.is_some()
+        || config.credentials_file.is_some();
+    if has_s3_keys && !has_bucket && !section.has_error("url") {
+        let hint = "give s3://BUCKET/PREFIX, or drop `endpoint`, `region`, `ca_file` and `credentials_file`";
+        section.add_error("url", "names no bucket", hint);
+    }
+    if !config.endpoint.is_empty() {
+        check_endpoint(&section, "endpoint", &config.endpoint);
+    }
+    for (index, endpoint) in config.allowed_endpoints.iter().flatten().enumerate() {
+        if endpoint != AWS {
+            check_endpoint(&section, &format!("allowed_endpoints[{index}]"), endpoint);
+        }
+    }
+    config
+}
+
+fn check_endpoint(section: &ConfigSection<'_>, key: &str, endpoint: &str) {
+    let host = endpoint
+        .strip_prefix("https://")
+        .or(endpoint.strip_prefix("http://"));
+    if host.is_none_or(|host| host.is_empty() || host.contains(['@', '?', '#', '*', ' '])) {
+        section.add_error(
+            key,
+            "not an endpoint",
+            "write https://HOST or http://HOST:PORT, without credentials or wildcards",
+        );
+    }
+}
+
+impl ObjectStoreConfig {
+    /// The site's settings in plaintext. Reads the files on every call, so that keys can be rotated without a restart.
+    pub fn site_access(&self) -> Result<StoreAccess, String> {
+        if self.site.is_none() {
+            return Err("this master has no `object_store.url`".to_owned());
+        }
+        let mut access = StoreAccess {
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            ..StoreAccess::site("")
+        };
+        if let Some(path) = &self.credentials_file {
+            access.settings = parse_credentials(&read_file("credentials_file", path)?);
+            if !access
+                .credentials()
+                .is_ok_and(|keys| !keys.access_key_id.is_empty())
+            {
+                let hint = "write aws_access_key_id and aws_secret_access_key, under [default] or no profile";
+                return Err(format!(
+                    "`object_store.credentials_file` lacks a key: {hint}"
+                ));
+            }
+        }
+        if let Some(path) = &self.ca_file {
+            access.settings.push(plain_setting(
+                setting::CA_BUNDLE,
+                &read_file("ca_file", path)?,
+            ));
+        }
+        Ok(access)
+    }
+
+    /// Refuses a user's store at an endpoint that the site does not allow.
+    pub(crate) fn check_allowed(&self, credentials: &StoreCredentials) -> Result<(), String> {
+        // Without an endpoint, the region becomes part of the host's name.
+        if credentials
+            .region
+            .contains(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))
+        {
+            return Err("AWS_REGION is not a region: give one such as eu-west-1".to_owned());
+        }
+        let Some(allowed) = &self.allowed_endpoints else {
+            return Ok(());
+        };
+        let endpoint = credentials.endpoint.trim_end_matches('/');
+        for entry in allowed {
+            let expected = if entry == AWS {
+                ""
+            } else {
+                entry.trim_end_matches('/')
+            };
+            if expected.eq_ignore_ascii_case(endpoint) {
+                return Ok(());
+            }
+        }
+        Err(format!(
+            "AWS_ENDPOINT_URL is not among the site's `allowed_endpoints`: use one of {allowed:?}, or ask an admin"
+        ))
+    }
+}
+
+fn read_file(key: &str, path: &Path) -> Result<String, String> {
+    std::fs::read_to_string(path)
+        .map_err(|error| format!("`object_store.{key}` cannot be read: {error}"))
+}
+
+fn plain_setting(name: &str, value: &str) -> TaskSecret {
+    TaskSecret {
+        name: name.to_owned(),
+        value: Ok(SecretValue(value.as_bytes().to_vec())),
+    }
+}
+
+/// Reads the default profile of AWS's credentials file, or lines of `KEY=value` as in a shell.
+fn parse_credentials(text: &str) -> Vec<TaskSecret> {
+    let known = [
+        setting::ACCESS_KEY_ID,
+        setting::SECRET_ACCESS_KEY,
+        setting::SESSION_TOKEN,
+    ];
+    let mut settings = Vec::new();
+    let mut is_default_profile = true;
+    for line in text.lines().map(str::trim) {
+        if line.starts_with('[') {
+            is_default_profile = line.starts_with("[default]");
+        } else if is_default_profile && let Some((name, value)) = line.split_once('=') {
+            let name = name
+                .trim_start_matches("export ")
+                .trim()
+                .to_ascii_uppercase();
+            if known.contains(&name.as_str()) {
+                settings.push(plain_setting(&name, value.trim().trim_matches(['"', '\''])));
+            }
+        }
+    }
+    settings
+}
