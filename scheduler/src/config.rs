@@ -275,7 +275,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         notifications: notifications::read(root.table("messages")),
         health: health::read(root.table("health")),
         history: HistoryRetention::read(root.table("history")),
-        object_store: object_store::read(root.table("object_store")),
+        object_store: object_store::read(root.table("object_store"), tls_dir.as_deref()),
         train_at: root
             .non_empty_text("train_at")
             .and_then(|text| root.ok_or_report("train_at", time_of_day(&text))),

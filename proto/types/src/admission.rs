@@ -6,6 +6,8 @@ use crate::{StoreAccess, StoreOwner};
 
 /// Maximum number of users that a node can be restricted to.
 pub const MAX_NODE_USERS: usize = 16;
+/// In `object_store.trusted_users`, stands for everybody.
+pub const ANY_USER: &str = "*";
 
 /// Optional features of an agent, beyond starting a program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,10 +71,20 @@ impl NodeAdmission {
             && self.only_pods == other.only_pods
     }
 
-    /// True if the node may be given these keys. One that a user runs gets only those of its own users.
-    pub fn may_use_store(&self, access: &StoreAccess) -> bool {
-        let is_own = access.owner == StoreOwner::User && self.users.contains(&access.user);
-        self.capabilities.object_store && (self.users.is_empty() || is_own)
+    /// True if the node may be given these keys. One that is restricted to some users gets their own. It gets the site's
+    /// only if all of them are trusted, since their tasks share the agent's account.
+    pub fn may_use_store(&self, access: &StoreAccess, trusted_users: &[String]) -> bool {
+        let is_trusted = |user: &String| {
+            user != PODS_ONLY_USER
+                && trusted_users
+                    .iter()
+                    .any(|name| name == user || name == ANY_USER)
+        };
+        let is_entitled = match access.owner {
+            StoreOwner::User => self.users.is_empty() || self.users.contains(&access.user),
+            StoreOwner::Site => self.users.iter().all(is_trusted),
+        };
+        self.capabilities.object_store && is_entitled
     }
 
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.

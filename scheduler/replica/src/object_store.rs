@@ -7,8 +7,8 @@ use berth_template::JobInstance;
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::object_store::{bucket_suffix, job_dir_url, setting};
 use berth_types::{
-    CheckpointKey, CheckpointRecord, Epoch, JobId, JobSpec, SealedSecret, StoreAccess,
-    StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
+    CheckpointKey, CheckpointRecord, Epoch, JobId, JobSpec, NodeAdmission, SealedSecret,
+    StoreAccess, StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
 };
 
 /// The site's store, without its credentials.
@@ -19,6 +19,8 @@ pub struct SiteStore {
     pub checkpoints: bool,
     /// How long a job's objects stay after its end.
     pub retention_ms: u64,
+    /// The nodes that these users run get its keys too.
+    pub trusted_users: Vec<String>,
 }
 
 impl SiteStore {
@@ -111,6 +113,12 @@ fn expanded_dir(state: &State, job: &Job) -> String {
         element.array = array.identity(element.array).id;
     }
     berth_template::expand_job(&job.spec, instance).checkpoint_dir
+}
+
+/// True if the node may be given the keys of `access`.
+pub fn may_use_store(site: Option<&SiteStore>, node: &NodeAdmission, access: &StoreAccess) -> bool {
+    let trusted_users = site.map(|site| site.trusted_users.as_slice());
+    node.may_use_store(access, trusted_users.unwrap_or_default())
 }
 
 /// The access to a checkpoint's URL. It is the site's only under the user's own directory in the site's store, and never
@@ -209,6 +217,7 @@ mod tests {
             url: url("s3://site"),
             checkpoints: true,
             retention_ms: 1,
+            trusted_users: Vec::new(),
         };
         for (dir, key, owner) in [
             ("", "checkpoints/ada/job-1-2", StoreOwner::Site),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_config::ConfigSection;
 use berth_replica::object_store::SiteStore;
+use berth_types::admission::ANY_USER;
 use berth_types::object_store::setting;
 use berth_types::{SecretValue, StoreAccess, StoreCredentials, StoreUrl, TaskSecret};
 
@@ -27,7 +28,7 @@ pub struct ObjectStoreConfig {
     pub allowed_endpoints: Option<Vec<String>>,
 }
 
-pub(super) fn read(mut section: ConfigSection<'_>) -> ObjectStoreConfig {
+pub(super) fn read(mut section: ConfigSection<'_>, tls_dir: Option<&Path>) -> ObjectStoreConfig {
     let url = section.non_empty_text("url").and_then(|text| {
         let parsed =
             StoreUrl::parse(&text).map_err(|error| (error.to_string(), error.hint().to_owned()));
@@ -38,12 +39,19 @@ pub(super) fn read(mut section: ConfigSection<'_>) -> ObjectStoreConfig {
     if retention_ms == 0 {
         section.add_error("retention", "zero", "such as \"7d\"");
     }
+    let trusted_users = match section.texts("trusted_users") {
+        Some(users) => users,
+        // Without TLS all nodes are on this machine, and nothing proves who runs one.
+        None if tls_dir.is_none() => vec![ANY_USER.to_owned()],
+        None => Vec::new(),
+    };
     let has_bucket = url.as_ref().is_some_and(|url| url.bucket().is_some());
     let config = ObjectStoreConfig {
         site: url.map(|url| SiteStore {
             url,
             checkpoints,
             retention_ms,
+            trusted_users,
         }),
         endpoint: section.non_empty_text("endpoint").unwrap_or_default(),
         region: section.non_empty_text("region").unwrap_or_default(),

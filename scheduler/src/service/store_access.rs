@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_agent_protocol::{Directive, TaskStores};
+use berth_replica::object_store::may_use_store;
 use berth_types::{NodeAdmission, StoreAccess, StoreLocation, StoreOwner};
 
 use super::secrets::{load_keys_for_tasks, missing_key};
@@ -56,9 +57,9 @@ impl SessionStores {
     }
 
     fn unseal_or_deny(&self, shared: &MasterContext, access: &mut StoreAccess) {
-        if !self.admission.may_use_store(access) {
+        if !may_use_store(shared.object_store.site.as_ref(), &self.admission, access) {
             access.deny(
-                "the node gets no keys for this store, since its agent is not root or too old"
+                "the node gets no keys for this store, since its agent is too old, or is run by a user who is not in `object_store.trusted_users`"
                     .to_owned(),
             );
             return;
@@ -73,7 +74,7 @@ impl SessionStores {
         let site = shared.object_store.site.as_ref()?;
         let mut access = StoreAccess::site("");
         let now = Instant::now();
-        if now < self.site_due || !self.admission.may_use_store(&access) {
+        if now < self.site_due || !may_use_store(Some(site), &self.admission, &access) {
             return None;
         }
         self.site_due = now + SITE_REFRESH;

@@ -182,20 +182,30 @@ mod tests {
     }
 
     #[test]
-    fn personal_node_gets_only_its_users_keys() {
+    fn personal_node_gets_its_users_keys_and_the_sites_if_trusted() {
         let of_user = |user: &str| StoreAccess {
             user: user.to_owned(),
             ..StoreAccess::default()
         };
         let accesses = [StoreAccess::site("ada"), of_user("bob"), of_user("ada")];
-        let allowed =
-            |node: &NodeAdmission| accesses.each_ref().map(|access| node.may_use_store(access));
+        let allowed = |node: &NodeAdmission| {
+            accesses
+                .each_ref()
+                .map(|access| node.may_use_store(access, &[]))
+        };
         let mut node = NodeAdmission::default();
         assert_eq!(allowed(&node), [false; 3]);
         node.capabilities.object_store = true;
         assert_eq!(allowed(&node), [true; 3]);
         node.users.push("ada".to_owned());
         assert_eq!(allowed(&node), [false, false, true]);
+
+        let trusted = ["ada".to_owned()];
+        assert!(node.may_use_store(&accesses[0], &trusted));
+        assert!(!node.may_use_store(&accesses[1], &trusted));
+        node.users.push("eve".to_owned());
+        assert!(!node.may_use_store(&accesses[0], &trusted));
+        assert!(node.may_use_store(&accesses[0], &["*".to_owned()]));
     }
 
     #[test]
