@@ -1,10 +1,12 @@
 //! Test helpers shared by all crates.
 //!
-//! Owns polling ([`wait`]) and the seed count of randomised tests ([`seed_count`]). Must not depend on other Berth
-//! crates.
+//! Owns polling ([`wait`]), the seed count of randomised tests ([`seed_count`]), an S3 server ([`seaweed`]) and a proxy
+//! that injects faults ([`fault_proxy`]). Must not depend on other Berth crates.
 //!
 //! Start reading at [`wait::until`].
 
+pub mod fault_proxy;
+pub mod seaweed;
 pub mod wait;
 
 /// Returns how many seeds a randomised test tries: `normal`, or `soak` under `make soak`.

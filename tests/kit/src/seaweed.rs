@@ -1,0 +1,168 @@
+//! A real S3 server on loopback: SeaweedFS.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use crate::wait;
+
+pub const ACCESS_KEY_ID: &str = "dummy-access-key-id";
+pub const SECRET_ACCESS_KEY: &str = "dummy-secret-access-key";
+pub const REGION: &str = "us-east-1";
+/// Exists from the start.
+pub const BUCKET: &str = "berth-test";
+
+/// Each server takes a block of ports between those of test clusters and the ephemeral ones.
+const PORTS: std::ops::Range<u16> = 31_100..32_700;
+const PORT_FLAGS: [&str; 8] = [
+    "s3.port",
+    "filer.port",
+    "master.port",
+    "volume.port",
+    "s3.port.grpc",
+    "filer.port.grpc",
+    "master.port.grpc",
+    "volume.port.grpc",
+];
+const FLAGS: [&str; 11] = [
+    "-dir=.",
+    "-ip=127.0.0.1",
+    "-ip.bind=127.0.0.1",
+    "-master.telemetry=false",
+    "-master.volumeSizeLimitMB=1024",
+    "-volume.max=100",
+    "-volume.minFreeSpace=100MiB",
+    "-filer.localSocket=filer.sock",
+    "-s3",
+    "-s3.port.iceberg=0",
+    "-s3.localSocket=s3.sock",
+];
+
+/// Killed when dropped.
+#[derive(Debug)]
+pub struct SeaweedFs {
+    process: Child,
+    s3: SocketAddr,
+    filer: SocketAddr,
+    /// Keeps other servers off the ports that follow it.
+    _claim: TcpListener,
+}
+
+impl SeaweedFs {
+    /// Starts `weed`, from `BERTH_WEED` or the `PATH`, with its data and log in `dir`.
+    ///
+    /// # Panics
+    /// If it is missing or does not become ready.
+    pub fn start(dir: &Path) -> Self {
+        let dir = dir.join("seaweedfs");
+        let mut server = Self::spawn(&dir)
+            .expect("`weed` should be on the PATH or in BERTH_WEED, as under `make test-storage`");
+        let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
+        let ready = wait::until_blocking("SeaweedFS starts", || {
+            assert!(
+                matches!(server.process.try_wait(), Ok(None)),
+                "SeaweedFS has ended: {}",
+                log()
+            );
+            // A write shows that the volume server has joined.
+            let is_ready = succeeds(server.s3, "GET /status", "")
+                && succeeds(server.filer, "PUT /ready", "yes");
+            is_ready.then_some(())
+        });
+        assert!(ready.is_ok(), "SeaweedFS is not ready: {}", log());
+        server.create_bucket(BUCKET);
+        server
+    }
+
+    fn spawn(dir: &Path) -> io::Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        let claim = claim_ports();
+        let first_port = claim.local_addr()?.port() + 1;
+        let log = File::create(dir.join("log"))?;
+        let mut command = Command::new(std::env::var_os("BERTH_WEED").unwrap_or("weed".into()));
+        command.args(["-logtostderr=true", "server"]).args(FLAGS);
+        for (flag, port) in PORT_FLAGS.iter().zip(first_port..) {
+            command.arg(format!("-{flag}={port}"));
+        }
+        command
+            .current_dir(dir)
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+            .env("HOME", dir)
+            .env("TMPDIR", dir)
+            .env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
+            .env("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .process_group(0);
+        Ok(Self {
+            process: command.spawn()?,
+            s3: loopback(first_port),
+            filer: loopback(first_port + 1),
+            _claim: claim,
+        })
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.s3
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.s3)
+    }
+
+    pub fn create_bucket(&self, name: &str) {
+        // The filer needs no signature.
+        assert!(
+            succeeds(self.filer, &format!("POST /buckets/{name}/"), ""),
+            "cannot create the bucket {name}"
+        );
+    }
+}
+
+impl Drop for SeaweedFs {
+    fn drop(&mut self) {
+        // It takes many seconds to heed SIGTERM.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
+fn claim_ports() -> TcpListener {
+    let bind = |port| TcpListener::bind(loopback(port));
+    for first in PORTS.step_by(PORT_FLAGS.len() + 1) {
+        if let Ok(claim) = bind(first)
+            && (first + 1..)
+                .take(PORT_FLAGS.len())
+                .all(|port| bind(port).is_ok())
+        {
+            return claim;
+        }
+    }
+    panic!("no free ports in {PORTS:?}");
+}
+
+fn succeeds(address: SocketAddr, request: &str, body: &str) -> bool {
+    let exchange = || -> io::Result<String> {
+        let mut stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+        let length = body.len();
+        write!(
+            stream,
+            "{request} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}"
+        )?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
+    };
+    exchange().is_ok_and(|response| response.starts_with("HTTP/1.0 2"))
+}
