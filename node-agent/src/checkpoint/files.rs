@@ -1,27 +1,20 @@
 //! Checkpoints on disk: verifying what a task reported, the manifest beside the files, verifying again before a
 //! resume, and deleting what is too old. All I/O here is blocking.
-//!
-//! `berth-manifest.json` is in the checkpoint's directory:
-//! `{"version":1,"job":7,"epoch":3,"step":100,"save_ms":200,"files":[{"path":"weights.npy","bytes":9,"sha256":"…"}]}`
 
 use std::fs::File;
 use std::io::Read;
 use std::path::{Component, Path, PathBuf};
 
+use berth_object_store::MAX_CHECKPOINT_FILES;
 use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use super::hash_cache;
 use crate::impersonate::{open_canonical, open_regular};
+pub(crate) use berth_object_store::{CheckpointManifest, MANIFEST_FILE, MAX_MANIFEST_BYTES};
 pub(crate) use berth_types::job_inputs::hex;
 
-pub(crate) const MANIFEST_FILE: &str = "berth-manifest.json";
-const MANIFEST_VERSION: u32 = 1;
-/// Enough for a manifest of `MAX_FILES` files, with some margin.
-pub(crate) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
-const MAX_FILES: usize = 100_000;
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// A checkpoint verification failure. The message is passed verbatim to the task or the scheduler.
@@ -35,7 +28,7 @@ pub(crate) enum CheckpointError {
     InvalidPath(String),
     #[error("file `{0}` is listed twice or has a name that Berth uses")]
     NameConflict(String),
-    #[error("{0} files: a checkpoint has 1 to {MAX_FILES}")]
+    #[error("{0} files: a checkpoint has 1 to {MAX_CHECKPOINT_FILES}")]
     FileCount(usize),
     #[error("file `{path}` has {found} bytes, not {expected}")]
     SizeMismatch {
@@ -67,16 +60,6 @@ pub(crate) fn io_error(
     move |error| CheckpointError::Io { action, error }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct CheckpointManifest {
-    version: u32,
-    job: u64,
-    epoch: u32,
-    step: u64,
-    save_ms: u64,
-    pub(crate) files: Vec<CheckpointFile>,
-}
-
 /// An unverified checkpoint as a task reported it, with all shards merged.
 #[derive(Clone, Debug)]
 pub(crate) struct ReportedCheckpoint {
@@ -97,7 +80,7 @@ pub(crate) fn verify_reported(
     reported: ReportedCheckpoint,
 ) -> Result<CheckpointRecord, CheckpointError> {
     let mut files = reported.files;
-    if files.is_empty() || files.len() > MAX_FILES {
+    if files.is_empty() || files.len() > MAX_CHECKPOINT_FILES {
         return Err(CheckpointError::FileCount(files.len()));
     }
     let dir = resolve_inside(&reported.base, &reported.path)?;
@@ -115,23 +98,20 @@ pub(crate) fn verify_reported(
             .map_err(io_error(format!("flush `{}`", file.path)))?;
     }
 
-    let bytes = files.iter().map(|f| f.bytes).sum();
-    let manifest = CheckpointManifest {
-        version: MANIFEST_VERSION,
-        job: reported.job.0,
-        epoch: reported.epoch.0,
-        step: reported.step,
-        save_ms: reported.save_ms,
+    let manifest = CheckpointManifest::new(
+        reported.job,
+        reported.epoch,
+        reported.step,
+        reported.save_ms,
         files,
-    };
-    let text = serde_json::to_vec(&manifest)
-        .map_err(|e| CheckpointError::InvalidManifest(e.to_string()))?;
+    );
+    let text = manifest.to_bytes();
     write_manifest(&dir, &text).map_err(io_error("write the manifest"))?;
     Ok(CheckpointRecord {
         epoch: reported.epoch,
         step: reported.step,
         path: dir.display().to_string(),
-        bytes,
+        bytes: manifest.total_bytes(),
         manifest_sha256: hex(&Sha256::digest(&text)),
         save_ms: reported.save_ms,
     })
@@ -254,15 +234,7 @@ fn read_manifest_from(
 }
 
 pub(crate) fn parse_manifest(text: &[u8]) -> Result<CheckpointManifest, CheckpointError> {
-    let manifest: CheckpointManifest = serde_json::from_slice(text)
-        .map_err(|e| CheckpointError::InvalidManifest(e.to_string()))?;
-    if manifest.version != MANIFEST_VERSION {
-        return Err(CheckpointError::InvalidManifest(format!(
-            "version {} is not known",
-            manifest.version
-        )));
-    }
-    Ok(manifest)
+    CheckpointManifest::parse(text).map_err(|e| CheckpointError::InvalidManifest(e.to_string()))
 }
 
 /// Verifies that a checkpoint's manifest matches its record, and that every file matches the manifest.

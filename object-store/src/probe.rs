@@ -1,0 +1,52 @@
+//! Quick checks of a store's settings and permissions.
+
+use berth_types::object_store::StoreUrl;
+
+use crate::error::{Result, StoreError, StoreErrorKind};
+use crate::runtime::random;
+use crate::store::Store;
+
+const PROBE_PREFIX: &str = ".berth-probe-";
+const PROBE_CONTENT: &[u8] = b"Berth checks that it can write here. This file can be deleted.\n";
+
+impl Store {
+    /// Writes, reads, lists and deletes an object under `prefix`, within five seconds.
+    pub fn probe_write(&self, prefix: &StoreUrl) -> Result<()> {
+        let store = self.with_short_deadline();
+        let url = prefix.join(&format!("{PROBE_PREFIX}{:016x}", random()))?;
+        store.put(&url, PROBE_CONTENT)?;
+        let read = store.expect_content(&url, PROBE_CONTENT);
+        let listed = store.children(prefix, PROBE_PREFIX);
+        let deleted = store.delete(&[url]);
+        read?;
+        listed?;
+        deleted
+    }
+
+    /// Reads from an object below `url`, or else from the one at `url`, within five seconds.
+    pub fn probe_read(&self, url: &StoreUrl) -> Result<()> {
+        let store = self.with_short_deadline();
+        let list_error = match store.list(url).next() {
+            Some(Ok(object)) => {
+                return match store.head(&object.url) {
+                    // It may have been pruned since the listing.
+                    Err(error) if error.kind != StoreErrorKind::NotFound => Err(error),
+                    _ => Ok(()),
+                };
+            }
+            // A single object can be readable in a bucket that cannot be listed.
+            Some(Err(error)) if error.kind == StoreErrorKind::Denied => error,
+            Some(Err(error)) => return Err(error),
+            None => StoreError::at(url, StoreErrorKind::NotFound, "nothing is there")
+                .with_hint("check the path"),
+        };
+        if url.key().is_empty() {
+            return Err(list_error);
+        }
+        match store.head(url) {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind == StoreErrorKind::NotFound => Err(list_error),
+            Err(error) => Err(error),
+        }
+    }
+}
