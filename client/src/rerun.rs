@@ -188,7 +188,7 @@ async fn checkpoint_sources(
 ) -> Result<Vec<JobId>, Error> {
     let Some(array) = &spec.array else {
         let last = last_run(client, job).await?;
-        if last.checkpoints.is_empty() {
+        if last.newest_checkpoint().is_none() {
             return Ok(Vec::new());
         }
         return Ok(vec![last.id]);
@@ -200,7 +200,7 @@ async fn checkpoint_sources(
     let mut record = |run: &JobView| {
         if let Some(element) = run.element
             && array.indices.position(element.index).is_some()
-            && !run.checkpoints.is_empty()
+            && run.newest_checkpoint().is_some()
         {
             newest.entry(element.index).or_insert(run.id);
         }
@@ -225,7 +225,7 @@ async fn checkpoint_sources(
 /// Returns the last job in the chain that resumed from this one. Resuming from an earlier one would overwrite its work.
 async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
     let mut last = job.clone();
-    if job.checkpoints.is_empty() {
+    if job.newest_checkpoint().is_none() {
         return Ok(last);
     }
     let mut successors = later_jobs(client, job, |later| {

@@ -13,6 +13,7 @@ tests:
       - {series: 'berth_leader{master="2"}', values: '0x180'}
       - {series: 'berth_alarm{master="1"}', values: '0x180'}
       - {series: 'berth_disk_waits_milliseconds{master="1"}', values: '0 3000 0x178'}
+      - {series: 'berth_object_store_up{master="1"}', values: '1 0 0 1x177'}
       - {series: 'berth_clock_ahead_seconds{master="1"}', values: '-0.01x180'}
       - {series: 'berth_master_entries_behind{master="2"}', values: '3x180'}
       - {series: 'berth_node_state{node="gpu-1", state="ready"}', values: '1x180'}
@@ -39,6 +40,7 @@ tests:
       - {eval_time: 3h, alertname: BerthMasterDown}
       - {eval_time: 3h, alertname: BerthMasterBehind}
       - {eval_time: 2m, alertname: BerthMasterDiskHangs}
+      - {eval_time: 2m, alertname: BerthObjectStoreFails}
       - {eval_time: 3h, alertname: BerthMasterClockWrong}
       - {eval_time: 3h, alertname: BerthNodeLost}
       - {eval_time: 3h, alertname: BerthGpusOutOfService}
@@ -57,6 +59,7 @@ tests:
       - {series: 'berth_leader{master="1"}', values: '0x180'}
       - {series: 'berth_alarm{master="1"}', values: '1x180'}
       - {series: 'berth_disk_waits_milliseconds{master="1"}', values: '2000+60000x180'}
+      - {series: 'berth_object_store_up{master="1"}', values: '0x180'}
       - {series: 'berth_clock_ahead_seconds{master="1"}', values: '-90x180'}
       - {series: 'berth_master_entries_behind{master="2"}', values: '20000x180'}
       - {series: 'berth_node_state{node="gpu-1", state="lost"}', values: '1x180'}
@@ -87,6 +90,7 @@ tests:
           - {labels: '{alertname="BerthMasterDown"}', value: 1}
           - {labels: '{alertname="BerthMasterBehind"}', value: 1}
           - {labels: '{alertname="BerthMasterDiskHangs"}', value: 1}
+          - {labels: '{alertname="BerthObjectStoreFails"}', value: 1}
           - {labels: '{alertname="BerthMasterClockWrong"}', value: 1}
           - {labels: '{alertname="BerthNodeLost"}', value: 1}
           - {labels: '{alertname="BerthGpusOutOfService"}', value: 1}

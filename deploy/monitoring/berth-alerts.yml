@@ -43,6 +43,14 @@ groups:
           summary: The disk of master {{ $labels.master }} accepts no writes
           description: It hangs or is nearly full. The master does not lead meanwhile.
 
+      - alert: BerthObjectStoreFails
+        expr: berth_object_store_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Master {{ $labels.master }} cannot use the site's object store
+          description: Jobs go on, but their checkpoints may not outlive their nodes. The master's log says what is wrong.
+
       - alert: BerthMasterClockWrong
         expr: abs(berth_clock_ahead_seconds) > 5
         for: 5m

@@ -23,6 +23,7 @@ use tracing::{error, info, warn};
 use crate::clock::{ClockSkewLogger, SteadyClock};
 use crate::history::{self, HistoryTask};
 use crate::inbox::{CallReply, InboxMessage, InboxSender};
+use crate::object_store;
 use crate::peers::{OutgoingMessage, PeerLinks};
 use crate::planning::PolicyThread;
 use crate::provider::NodeProvider;
@@ -212,9 +213,9 @@ impl EventLoop {
                     machine: hello.machine,
                 });
             }
-            InboxMessage::FindKey { key, reply } => {
-                let existing = self.replica.state().submissions.get(&key);
-                let _ = reply.send(existing.map(|submission| submission.job));
+            InboxMessage::ReadState { min_applied, reply } => {
+                let is_current = self.replica.applied() >= min_applied;
+                let _ = reply.send(is_current.then(|| Box::new(self.replica.state().clone())));
             }
             InboxMessage::ReadRollout(reply) => {
                 let _ = reply.send(Arc::clone(&self.replica.state().rollout));
@@ -381,7 +382,7 @@ impl EventLoop {
             Effect::AppendHistory(jobs, layout) => {
                 self.send_history(HistoryTask::Append(jobs, layout))
             }
-            Effect::AskStore(_) => {}
+            Effect::AskStore(request) => object_store::start_request(&self.sinks.shared, *request),
             Effect::Read(read) => self.dispatch_read(read),
             Effect::HistoryGap { through } => self.on_history_gap(through),
             Effect::Publish(events) => {

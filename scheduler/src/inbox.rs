@@ -7,8 +7,8 @@ use std::time::Duration;
 use berth_agent_protocol::AgentReport;
 use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_state::PolicyRollout;
-use berth_types::{ApiError, ErrorKind, JobId, MasterId, NodeSpec};
+use berth_state::{PolicyRollout, State};
+use berth_types::{ApiError, ErrorKind, MasterId, NodeSpec};
 use tokio::sync::oneshot;
 
 use crate::readers::ConfirmedRead;
@@ -21,10 +21,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(crate) enum InboxMessage {
-    /// Asks which job an idempotency key has created, as far as this master has applied the log.
-    FindKey {
-        key: u128,
-        reply: oneshot::Sender<Option<JobId>>,
+    /// Asks for a shared copy of the state. The reply is `None` until this master has applied `min_applied`.
+    ReadState {
+        min_applied: u64,
+        reply: oneshot::Sender<Option<Box<State>>>,
     },
     /// Asks for the learned policy's rollout with its artifacts' files, as far as this master has applied the log.
     ReadRollout(oneshot::Sender<Arc<PolicyRollout>>),

@@ -31,6 +31,7 @@ mod inbox;
 mod master;
 pub mod metrics;
 mod notifications;
+mod object_store;
 mod outage;
 mod peers;
 mod planning;

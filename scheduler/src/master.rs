@@ -38,6 +38,7 @@ use crate::event_loop::{self, EffectSinks, EventLoop, LoopExit};
 use crate::groups::GroupResolver;
 use crate::history::{self, HistoryIndex, HistorySender};
 use crate::inbox::{InboxMessage, InboxSender, inbox};
+use crate::object_store::{self, MasterStores};
 use crate::outage::OutageDetector;
 use crate::peers::{self, PeerLinks};
 use crate::planning::PolicyThread;
@@ -446,6 +447,7 @@ fn build_shared(
         user_config: Arc::new(config.users.clone()),
         notifications: Arc::new(config.notifications.clone()),
         object_store: Arc::new(config.object_store.clone()),
+        stores: Arc::new(MasterStores::new()),
         hook: config.users.submit_hook.clone().map(SubmitHookRunner::new),
         groups: GroupResolver::new(config.users.sends_accounts.clone()),
         has_caught_up: Arc::default(),
@@ -484,6 +486,8 @@ async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
         // Completes only when the event loop drops the sender.
         _ = leader.wait_for(|_| false) => {}
         () = image_imports::run(&shared) => {}
+        () = object_store::health::run(&shared) => {}
+        () = object_store::retention::run(&shared) => {}
         () = notifications::run(&shared) => {}
         () = chunk_store::maintain(&shared) => {}
         () = training::run_daily(&shared, &config) => {}

@@ -122,6 +122,11 @@ fn register_local(registry: &mut Registry, shared: &MasterContext, is_leader: bo
     }
     let stall_ms = shared.disk_stall_ms.load(Ordering::Relaxed);
     gauge(registry, &table::DISK_WAITS_MILLISECONDS, signed(stall_ms));
+    if let Some(health) = shared.stores.site_health() {
+        gauge(registry, &table::OBJECT_STORE_UP, i64::from(health.is_ok()));
+        let failures = shared.stores.sweep_failures.load(Ordering::Relaxed);
+        counter(registry, &table::SWEEP_FAILURES, failures);
+    }
 }
 
 fn signed(value: u64) -> i64 {

@@ -26,6 +26,8 @@ mod security;
 mod services;
 pub(crate) mod socket;
 pub(crate) mod store_access;
+mod store_probes;
+mod stored_checkpoints;
 mod submission;
 mod uploads;
 mod views;
@@ -225,7 +227,7 @@ fn record_count(response: &ApiResponse) -> usize {
 }
 
 /// Converts an error response, or one of an unexpected type, to an error.
-fn response_error(response: ApiResponse) -> ApiError {
+pub(crate) fn response_error(response: ApiResponse) -> ApiError {
     match response {
         ApiResponse::Error(error) => error,
         _ => ApiError::new(

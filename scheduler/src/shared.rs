@@ -3,22 +3,24 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_api::{Request, Response};
 use berth_raft_store::HistoryStore;
 use berth_replica::ClockReport;
+use berth_state::State;
 use berth_tls::{LeafCert, MasterAcceptor, MasterDialler, SealingKeys, TlsError};
 use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, oneshot, watch};
 
 use crate::chunk_store::ChunkStore;
 use crate::config::{NotificationConfig, ObjectStoreConfig, UsersConfig};
 use crate::groups::GroupResolver;
-use crate::inbox::{CallReply, InboxSender};
+use crate::inbox::{CallReply, InboxMessage, InboxSender, stopping_error};
+use crate::object_store::MasterStores;
 use crate::outage::OutageDetector;
 use crate::readers::ReaderPools;
-use crate::service::access;
+use crate::service::{access, response_error};
 use crate::sessions::AgentSessions;
 use crate::submit_hook::SubmitHookRunner;
 use crate::transfers::TransferTracker;
@@ -27,6 +29,7 @@ use crate::transfers::TransferTracker;
 pub(crate) const MAX_WATCHER_LAG: usize = 1_024;
 /// Added to the call timeout as a last resort. The replica answers every call by its own, earlier deadline.
 pub(crate) const CALL_SLACK: Duration = Duration::from_secs(2);
+const CATCH_UP_POLL: Duration = Duration::from_millis(10);
 
 /// The latest known leader.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -69,6 +72,7 @@ pub(crate) struct MasterContext {
     pub(crate) user_config: Arc<UsersConfig>,
     pub(crate) notifications: Arc<NotificationConfig>,
     pub(crate) object_store: Arc<ObjectStoreConfig>,
+    pub(crate) stores: Arc<MasterStores>,
     pub(crate) hook: Option<Arc<SubmitHookRunner>>,
     /// Looks up users' Unix groups.
     pub(crate) groups: Arc<GroupResolver>,
@@ -114,6 +118,26 @@ impl MasterContext {
             )),
             Err(_) => Err(timed_out()),
         }
+    }
+
+    /// This master's state, once it has every write that was acknowledged before the call.
+    pub(crate) async fn current_state(&self) -> Result<Box<State>, ApiError> {
+        let min_applied = match self.call(Request::Status).await? {
+            Response::Status(status) => status.applied,
+            other => return Err(response_error(other)),
+        };
+        let began = Instant::now();
+        while began.elapsed() < self.call_timeout {
+            let (reply, answer) = oneshot::channel();
+            self.inbox
+                .send(InboxMessage::ReadState { min_applied, reply })
+                .await;
+            if let Some(state) = answer.await.map_err(|_| stopping_error())? {
+                return Ok(state);
+            }
+            tokio::time::sleep(CATCH_UP_POLL).await;
+        }
+        Err(timed_out())
     }
 
     /// Loads the keys on every call, so that they can be rotated without a restart.

@@ -28,6 +28,14 @@ pub(super) fn check_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosi
             let fix = "free space there, but delete nothing in its data directory";
             findings.push(Diagnosis::new("masters", Failed, finding, fix));
         }
+        if !master.store_error.is_empty() {
+            let finding = format!(
+                "master {id} cannot use the site's store: {}",
+                master.store_error
+            );
+            let fix = "check [object_store] in its scheduler.toml; a directory must be in its unit's ReadWritePaths";
+            findings.push(Diagnosis::new("store", Failed, finding, fix));
+        }
         let skew_ms = master.clock_ahead_ms.map_or(0, i64::unsigned_abs);
         if skew_ms > MAX_CLOCK_SKEW_MS {
             let finding = format!("master {id} is {} s off the other masters", skew_ms / 1_000);

@@ -118,7 +118,7 @@ impl TryFrom<Response> for v1::Node {
 
 convert! {
     MasterView: TryFrom<v1::Master> {
-        id, leader, voter, matched, reachable, clock_ahead_ms, is_disk_full,
+        id, leader, voter, matched, reachable, clock_ahead_ms, is_disk_full, store_error,
     }
     flatten info: MasterInfo { address }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::validation::ErrorList;
-use crate::{CheckpointRecord, CheckpointSpec, JobSpec, StoreUrl, ValidationError};
+use crate::{CheckpointRecord, CheckpointSpec, JobSpec, JobView, StoreUrl, ValidationError};
 
 /// Leaves half of S3's longest key to the job's directory and the names of its files.
 const MAX_ROOT_BYTES: usize = 512;
@@ -25,6 +25,15 @@ pub struct DurableStatus {
     pub uploading_step: Option<u64>,
     /// Why the last use of the store failed; empty after a success.
     pub error: String,
+}
+
+impl JobView {
+    /// The newest checkpoint on a disk or in the store. For one that is in both, the store's record.
+    pub fn newest_checkpoint(&self) -> Option<&CheckpointRecord> {
+        let durable = self.durable.iter().flat_map(|status| &status.checkpoints);
+        let all = self.checkpoints.iter().chain(durable);
+        all.max_by_key(|record| (record.epoch, record.step, record.is_durable()))
+    }
 }
 
 impl CheckpointSpec {

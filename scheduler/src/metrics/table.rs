@@ -25,6 +25,8 @@ metrics! {
     LEADER = "berth_leader" [] "1 if this master is the leader";
     CLOCK_AHEAD_SECONDS = "berth_clock_ahead_seconds" [] "Seconds by which this master's clock is ahead of the median of all masters";
     DISK_WAITS_MILLISECONDS = "berth_disk_waits_milliseconds" [] "How long this master's disk writes have been stalled; 0 while the disk is healthy";
+    OBJECT_STORE_UP = "berth_object_store_up" [] "1 if this master's last probe of the site's object store succeeded; absent without a store";
+    SWEEP_FAILURES = "berth_object_store_sweep_failures_total" [] "Failures of this master while deleting expired checkpoints from the site's object store";
 }
 
 metrics! {

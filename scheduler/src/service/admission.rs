@@ -10,10 +10,8 @@ use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::{
     AccessRole, AdminChange, ApiError, ErrorKind, JobAuthorization, JobChange, JobId, JobSpec,
 };
-use tokio::sync::oneshot;
 
 use super::response_error;
-use crate::inbox::InboxMessage;
 use crate::shared::MasterContext;
 
 /// Errors that a retry can get even though the first attempt created the job.
@@ -34,7 +32,7 @@ pub(super) async fn submit(
     if !shared.has_caught_up.load(Ordering::Relaxed) {
         Box::pin(catch_up(shared)).await?;
     }
-    if shared.hook.is_some() || shared.groups.has_configured() {
+    if shared.hook.is_some() || shared.groups.has_configured() || inherits_checkpoints(&call) {
         return Box::pin(submit_idempotent(shared, call, is_admin)).await;
     }
     match &call {
@@ -43,6 +41,18 @@ pub(super) async fn submit(
             shared.call(call).await
         }
         _ => Box::pin(authorize_and_submit(shared, call, is_admin)).await,
+    }
+}
+
+/// The retry of such a call may find other checkpoints in an object store.
+fn inherits_checkpoints(call: &ApiRequest) -> bool {
+    let inherits = |spec: &JobSpec| spec.checkpoint.inherits.is_some();
+    match call {
+        ApiRequest::Submit { spec, .. } => inherits(spec),
+        ApiRequest::SubmitWorkflow { workflow, .. } => {
+            workflow.jobs.iter().any(|job| inherits(&job.spec))
+        }
+        _ => false,
     }
 }
 
@@ -123,8 +133,8 @@ async fn authorize_and_submit(
     shared.call(call).await
 }
 
-/// Submits so that a retry returns the job of the first attempt, even if the hook or the directory service now answers
-/// differently.
+/// Submits so that a retry returns the job of the first attempt, even if the hook, the directory service or an object
+/// store now answers differently.
 async fn submit_idempotent(
     shared: &MasterContext,
     call: ApiRequest,
@@ -133,55 +143,81 @@ async fn submit_idempotent(
     let outcome = authorize_and_submit(shared, call.clone(), is_admin).await;
     if let Ok(ApiResponse::Error(error)) | Err(error) = &outcome
         && RETRY_AMBIGUOUS_ERRORS.contains(&error.reason.as_str())
-        && let Some(original) = original_response(shared, &call).await
+        && let Some(original) = original_response(shared, &call).await?
     {
         return Ok(original);
     }
     outcome
 }
 
+/// Fails with `error`, unless the call repeats one that was accepted.
+pub(super) async fn refuse_unless_accepted(
+    shared: &MasterContext,
+    call: &ApiRequest,
+    error: ApiError,
+) -> Result<ApiResponse, ApiError> {
+    crate::audit::describe_request(call);
+    // Clients retry these anyway.
+    if error.kind == ErrorKind::Unavailable {
+        return Err(error);
+    }
+    Box::pin(original_response(shared, call))
+        .await?
+        .ok_or(error)
+}
+
 /// Rebuilds the response to an earlier call with the same key and the same jobs, if there was one.
-async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<ApiResponse> {
+async fn original_response(
+    shared: &MasterContext,
+    call: &ApiRequest,
+) -> Result<Option<ApiResponse>, ApiError> {
     let (ApiRequest::Submit { key, .. } | ApiRequest::SubmitWorkflow { key, .. }) = *call else {
-        return None;
+        return Ok(None);
     };
-    let (reply, found) = oneshot::channel();
-    let lookup = InboxMessage::FindKey { key, reply };
-    shared.inbox.send(lookup).await;
-    let job = found.await.ok()??;
+    let state = shared.current_state().await?;
+    let Some(job) = state.submissions.get(&key).map(|earlier| earlier.job) else {
+        return Ok(None);
+    };
     let duplicate = true;
     match call {
-        ApiRequest::Submit { spec, .. } => is_same_job(shared, job, spec)
-            .await
-            .then_some(ApiResponse::Submitted { job, duplicate }),
+        ApiRequest::Submit { spec, .. } => {
+            let is_same = is_same_job(shared, job, spec).await?;
+            Ok(is_same.then_some(ApiResponse::Submitted { job, duplicate }))
+        }
         ApiRequest::SubmitWorkflow { workflow, .. } => {
+            let Ok(graph) = workflow.graph() else {
+                return Ok(None);
+            };
             // The key leads to one job, from whose id those of the others follow.
-            let jobs = workflow.ids(&workflow.graph().ok()?, job);
+            let jobs = workflow.ids(&graph, job);
             for (id, sent) in jobs.iter().zip(&workflow.jobs) {
-                if !is_same_job(shared, *id, &sent.spec).await {
-                    return None;
+                if !is_same_job(shared, *id, &sent.spec).await? {
+                    return Ok(None);
                 }
             }
-            Some(ApiResponse::WorkflowSubmitted(AcceptedWorkflow {
+            Ok(Some(ApiResponse::WorkflowSubmitted(AcceptedWorkflow {
                 workflow: workflow.id(key),
                 jobs,
                 duplicate,
-            }))
+            })))
         }
-        _ => None,
+        _ => Ok(None),
     }
 }
 
 /// Compares the fields that neither the hook nor the leader changes.
-async fn is_same_job(shared: &MasterContext, job: JobId, sent: &JobSpec) -> bool {
-    let Ok(stored) = submitted_spec(shared, job).await else {
-        return false;
+async fn is_same_job(shared: &MasterContext, job: JobId, sent: &JobSpec) -> Result<bool, ApiError> {
+    let stored = match submitted_spec(shared, job).await {
+        Ok(stored) => stored,
+        Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+        Err(_) => return Ok(false),
     };
     let stored_commands = stored.groups.iter().map(|group| &group.command);
-    stored.user == sent.user
+    Ok(stored.user == sent.user
         && stored.name == sent.name
         && stored.env == sent.env
-        && stored_commands.eq(sent.groups.iter().map(|group| &group.command))
+        && stored.checkpoint.from == sent.checkpoint.from
+        && stored_commands.eq(sent.groups.iter().map(|group| &group.command)))
 }
 
 async fn submitted_spec(shared: &MasterContext, job: JobId) -> Result<JobSpec, ApiError> {

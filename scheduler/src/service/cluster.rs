@@ -11,12 +11,17 @@ use crate::shared::MasterContext;
 
 pub(super) struct ClusterService(pub(super) MasterContext);
 
-/// Adds the clock offsets, which every master measures for itself, and the state of this master's disk.
+/// Adds the clock offsets, which every master measures for itself, and the state of this master's disk and store.
 fn add_local_status(shared: &MasterContext, masters: &mut [v1::Master]) {
     let offsets = shared.clocks().ahead_ms;
     for master in masters {
         master.clock_ahead_ms = offsets.get(&MasterId(master.id)).copied();
         master.is_disk_full = master.id == shared.id.0 && shared.outage.is_disk_full();
+        if master.id == shared.id.0
+            && let Some(Err(error)) = shared.stores.site_health()
+        {
+            master.store_error = error;
+        }
     }
 }
 

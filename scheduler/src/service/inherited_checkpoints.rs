@@ -9,6 +9,8 @@ use berth_types::inheritance::{InheritedCheckpoint, MAX_SOURCES};
 use berth_types::{ApiError, JobSpec, JobView, ValidationError};
 use futures_util::future::join_all;
 
+use super::store_probes::SubmissionStores;
+use super::stored_checkpoints::refresh_sources;
 use crate::shared::MasterContext;
 
 /// Source jobs that are looked up concurrently.
@@ -20,7 +22,11 @@ fn invalid(message: String, hint: &str) -> ApiError {
 }
 
 /// Fills in the checkpoints of the jobs that `spec` names as its sources.
-pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Result<(), ApiError> {
+pub(super) async fn resolve(
+    stores: &mut SubmissionStores,
+    shared: &MasterContext,
+    spec: &mut JobSpec,
+) -> Result<(), ApiError> {
     let Some(mut inherits) = spec.checkpoint.inherits.take().map(Arc::unwrap_or_clone) else {
         return Ok(());
     };
@@ -36,6 +42,7 @@ pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Resul
     let mut seen_indices = BTreeSet::new();
     for jobs in inherits.from_jobs.chunks(LOOKUP_BATCH) {
         let lookups = Vec::from_iter(jobs.iter().map(|&job| shared.call(Request::GetJob { job })));
+        let mut sources = Vec::new();
         for response in join_all(lookups).await {
             let source = match response? {
                 Response::Job(source) => source,
@@ -43,7 +50,11 @@ pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Resul
             };
             let is_duplicate = !seen_indices.insert(source.element.map(|element| element.index));
             check_source(spec, &source, is_duplicate)?;
-            let checkpoints = InheritedCheckpoint::from_job(&source).into_iter();
+            sources.push(*source);
+        }
+        refresh_sources(stores, shared, spec, &mut sources).await?;
+        for source in &sources {
+            let checkpoints = InheritedCheckpoint::from_job(source).into_iter();
             inherits.checkpoints.extend(checkpoints.take(max_per_job));
         }
     }

@@ -19,7 +19,8 @@ use berth_types::{
 
 use super::access::denied;
 use super::admission::{self, is_admin};
-use super::{dependencies, inherited_checkpoints, script_payloads};
+use super::store_probes::SubmissionStores;
+use super::{dependencies, inherited_checkpoints, script_payloads, stored_checkpoints};
 use crate::chunk_store;
 use crate::shared::MasterContext;
 
@@ -47,6 +48,7 @@ pub(super) async fn submit_job(
         .as_deref_mut()
         .map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
     let mut call = ApiRequest::try_from(request)?;
+    let mut resolved = Ok(());
     if let ApiRequest::Submit { key, spec } = &mut call {
         let spec = Arc::make_mut(spec);
         let errors = prepare(spec, caller, launchers, *key, "");
@@ -57,16 +59,20 @@ pub(super) async fn submit_job(
         script_payloads::seal(shared, spec)?;
         let needs_resolving = spec.setup.is_some()
             || spec.checkpoint.inherits.is_some()
+            || spec.needs_checkpoint_store()
             || spec.notify.is_some()
             || shared.user_config.sends_accounts.is_some();
         if needs_resolving {
             // Boxed, so that fetching from other masters does not enlarge every call's future.
-            Box::pin(SpecResolver::default().resolve(shared, spec)).await?;
+            resolved = Box::pin(SpecResolver::default().resolve(shared, spec)).await;
         }
     }
 
-    let response =
-        v1::SubmitResponse::try_from(admission::submit(shared, call, is_admin(caller)).await?)?;
+    let response = match resolved {
+        Ok(()) => admission::submit(shared, call, is_admin(caller)).await?,
+        Err(error) => admission::refuse_unless_accepted(shared, &call, error).await?,
+    };
+    let response = v1::SubmitResponse::try_from(response)?;
     crate::audit::set_object(|| Some(format!("job {}", response.job)));
     Ok(response)
 }
@@ -86,12 +92,7 @@ pub(super) async fn submit_workflow(
         |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
     let (key, mut workflow, external_names) = validated.map_err(join_error)??;
 
-    let mut resolver = SpecResolver::default();
-    for job in &mut workflow.jobs {
-        let spec = Arc::make_mut(&mut job.spec);
-        script_payloads::seal(shared, spec)?;
-        resolver.resolve(shared, spec).await?;
-    }
+    let resolved = resolve_workflow(shared, &mut workflow).await;
     // A validated workflow has at least one job, and only one user.
     let user = &workflow.jobs[0].spec.user;
     let (earlier, unresolved) = dependencies::resolve_all(shared, user, external_names).await;
@@ -101,6 +102,11 @@ pub(super) async fn submit_workflow(
         workflow: Arc::new(workflow),
         earlier,
     };
+    if let Err(error) = resolved {
+        return admission::refuse_unless_accepted(shared, &call, error)
+            .await?
+            .try_into();
+    }
     // Submit even if a name is unresolved, so that a retried call still gets its original response. If the leader
     // rejects the dependency instead, report the more detailed error from here.
     match (admission::submit(shared, call, is_admin).await?, unresolved) {
@@ -111,6 +117,21 @@ pub(super) async fn submit_workflow(
         }
         (response, _) => response.try_into(),
     }
+}
+
+async fn resolve_workflow(
+    shared: &MasterContext,
+    workflow: &mut WorkflowSpec,
+) -> Result<(), ApiError> {
+    let mut resolver = SpecResolver::default();
+    stored_checkpoints::prefetch_workflow(&mut resolver.stores, shared, workflow).await?;
+    for job in &mut workflow.jobs {
+        let spec = Arc::make_mut(&mut job.spec);
+        script_payloads::seal(shared, spec)?;
+        resolver.stores.job_key.clone_from(&job.key);
+        resolver.resolve(shared, spec).await?;
+    }
+    Ok(())
 }
 
 /// Returns the idempotency key, the validated workflow, and the names of its external dependencies.
@@ -150,6 +171,7 @@ fn validate_workflow(
     // The checks across jobs assume that each job is valid by itself.
     if errors.is_empty() {
         errors = berth_template::validate_workflow(&workflow, &graph);
+        errors.extend(stored_checkpoints::workflow_errors(&workflow));
     }
     let user = &workflow.jobs[0].spec.user;
     if let Some(other) = workflow.jobs.iter().position(|job| job.spec.user != *user) {
@@ -200,11 +222,12 @@ struct SpecResolver {
     account: Option<UnixAccount>,
     /// Uploads that the masters are known to have, by the name of their index.
     checked_uploads: BTreeSet<String>,
+    stores: SubmissionStores,
 }
 
 impl SpecResolver {
-    /// Sets the account and inherited checkpoints, and unpins the image. Fails if the upload has not arrived, or a
-    /// notification recipient is not allowed.
+    /// Sets the account and inherited checkpoints, and unpins the image. Fails if the upload has not arrived, a store
+    /// cannot be used, or a notification recipient is not allowed.
     async fn resolve(
         &mut self,
         shared: &MasterContext,
@@ -220,7 +243,9 @@ impl SpecResolver {
                 return Err(ApiError::validation("INVALID_JOB", errors.collect()));
             }
         }
-        inherited_checkpoints::resolve(shared, spec).await?;
+        self.stores.probe_checkpoint_dir(shared, spec).await?;
+        inherited_checkpoints::resolve(&mut self.stores, shared, spec).await?;
+        stored_checkpoints::resolve_from(&mut self.stores, shared, spec).await?;
 
         let requested = spec.setup.take().map(Arc::unwrap_or_clone);
         let mut environment = requested.unwrap_or_default();

@@ -10,6 +10,7 @@ mod one_master;
 mod rejections;
 mod released;
 mod roles;
+mod stores;
 mod support;
 mod three_masters;
 mod unknown_leader;

@@ -18,7 +18,7 @@ use crate::support::tls::TlsCluster;
 use crate::support::{DEADLINE, ok, one_master, spec, submit, until, with_deadline};
 
 /// Returns the status code and body. An empty `token` sends no authorisation header.
-async fn http_get(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
+pub(crate) async fn http_get(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
     let mut request = Request::get(path);
     if !token.is_empty() {
         request = request.header("authorization", format!("Bearer {token}"));

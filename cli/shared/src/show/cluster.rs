@@ -81,6 +81,7 @@ fn status_fields(status: &StatusView, policy: &PolicyView) -> String {
         ("cluster", cluster),
         ("alarm", status.alarm.clone()),
         ("disk", full_disk_text(&status.masters)),
+        ("store", store_error_text(&status.masters)),
         ("term", term),
         ("policy", planning_text(status)),
         ("learned", learned_stage_text(policy)),
@@ -96,6 +97,13 @@ fn full_disk_text(masters: &[MasterView]) -> String {
         return String::new();
     };
     format!("full on master {id}, which writes nothing until space is freed")
+}
+
+fn store_error_text(masters: &[MasterView]) -> String {
+    match masters.iter().find(|master| !master.store_error.is_empty()) {
+        Some(master) => format!("fails on master {}: {}", master.id, master.store_error),
+        None => String::new(),
+    }
 }
 
 /// Describes the learned policy's rollout stage. Empty if the policy is off.
@@ -141,6 +149,7 @@ pub fn masters(printer: &OutputPrinter, masters: &[MasterView]) -> CommandOutput
             "matched": master.matched,
             "clock_ahead_ms": master.clock_ahead_ms,
             "disk_full": master.is_disk_full,
+            "store_error": master.store_error,
         })
     });
     let headings = ["MASTER", "ADDRESS", "ROLE", "REACHABLE", "MATCHED", "CLOCK"];

@@ -485,6 +485,7 @@ fn masters_are_listed_with_their_clock_skew() {
         reachable: true,
         clock_ahead_ms: Some(-12),
         is_disk_full: false,
+        store_error: String::new(),
     };
     let lagging = MasterView {
         id: MasterId(2),

@@ -122,11 +122,10 @@ async fn resubmit_finished(
 
     let inherits = spec.checkpoint.inherits.as_ref();
     let resume_text = match inherits.map(|inherits| inherits.from_jobs.as_slice()) {
+        None if !spec.checkpoint.from.is_empty() => format!("starts from {}", spec.checkpoint.from),
         None => "starts from its beginning".to_owned(),
         Some([source]) if job.spec.array.is_none() => {
-            let source = client.job(*source).await?;
-            let step = source.checkpoints.first().map_or(0, |newest| newest.step);
-            format!("resumes from its checkpoint of step {step}")
+            resumed_checkpoint_text(client, new_id, *source).await?
         }
         Some(sources) => format!(
             "resumes from the checkpoints of {} of its elements",
@@ -148,6 +147,30 @@ async fn resubmit_finished(
         display_id(&job)
     );
     Ok((new_id, text))
+}
+
+/// Prefers what the new job has inherited, since the store may differ from the source's record.
+async fn resumed_checkpoint_text(
+    client: &Client,
+    new_id: JobId,
+    source: JobId,
+) -> Result<String, CliError> {
+    let mut job = client.job(new_id).await?;
+    // An array has no checkpoints itself, and a quick job may have written its own.
+    if job
+        .newest_checkpoint()
+        .is_none_or(|newest| newest.epoch.0 > 0)
+    {
+        job = client.job(source).await?;
+    }
+    Ok(match job.newest_checkpoint() {
+        Some(newest) if newest.is_durable() => format!(
+            "resumes from its durable checkpoint of step {}",
+            newest.step
+        ),
+        Some(newest) => format!("resumes from its checkpoint of step {}", newest.step),
+        None => "resumes from its checkpoint".to_owned(),
+    })
 }
 
 /// `berth update`.

@@ -23,6 +23,9 @@ pub struct MasterView {
     /// Whether the disk is too full for writes. Set only by the master that serves the call, and only for itself.
     #[serde(default)]
     pub is_disk_full: bool,
+    /// Why the last probe of the site's object store failed, or empty. Set like `is_disk_full`.
+    #[serde(default)]
+    pub store_error: String,
 }
 
 /// Number of nodes in each state.

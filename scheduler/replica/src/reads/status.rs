@@ -63,6 +63,7 @@ impl Leader<'_> {
             // The master that received the call fills in these two.
             clock_ahead_ms: None,
             is_disk_full: false,
+            store_error: String::new(),
         }
     }
 }

@@ -97,7 +97,7 @@ impl FakeAgent {
         let _ = self.sender.send(message(kind)).await;
     }
 
-    async fn report(&self, events: Vec<TaskEvent>) {
+    pub(crate) async fn report(&self, events: Vec<TaskEvent>) {
         let report = AgentReport {
             full_inventory: false,
             events,
