@@ -1,4 +1,4 @@
-//! Datasets: fetched by the operator's program, then read-only for every account.
+//! Datasets: fetched by the operator's program, then read-only for every account. For private copies, see [`s3`](super::s3).
 
 use std::fs::File;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use berth_agent_core::PrepareError;
+use berth_agent_protocol::LaunchTask;
+use berth_types::UnixAccount;
+use berth_types::object_store::dataset::{USER_SEPARATOR, is_s3};
 
 use super::NodeCache;
 use super::store::{ItemGuard, disk_error};
@@ -17,7 +20,7 @@ use crate::task::directories::{self, set_mode};
 pub(super) const PREFIX: &str = "dataset:";
 
 /// Separates the source from the optional version in a dataset's name.
-const VERSION_SEPARATOR: char = '\0';
+pub(super) const VERSION_SEPARATOR: char = '\0';
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
@@ -26,14 +29,31 @@ pub(super) fn source_of(name: &str) -> Option<&str> {
     name.strip_prefix(PREFIX)?.split(VERSION_SEPARATOR).next()
 }
 
+pub(crate) struct DatasetCopy {
+    pub(crate) dir: PathBuf,
+    /// Set if the copy may be stale.
+    pub(crate) warning: Option<String>,
+}
+
 impl NodeCache {
-    /// Returns a dataset's path, fetching it if needed, and a warning if the cached copy may be stale. The path is
-    /// valid for as long as `task_mount` exists.
+    /// Returns a dataset, fetching it if needed. The copy stays for as long as `task_mount` exists.
     pub(crate) fn dataset(
         &self,
+        launch: &LaunchTask,
         source: &str,
+        account: Option<&UnixAccount>,
         task_mount: &Path,
-    ) -> Result<(PathBuf, Option<String>), PrepareError> {
+    ) -> Result<DatasetCopy, PrepareError> {
+        // A parameter's value could otherwise spell the name of a private copy.
+        if source.contains([USER_SEPARATOR, VERSION_SEPARATOR]) {
+            return Err(PrepareError::job_error(
+                "its source has a control character: remove it",
+            ));
+        }
+        if self.config.s3_datasets && is_s3(source) {
+            return self.s3_dataset(launch, source, account, task_mount);
+        }
+
         // Only a path can be scanned for changes; a URL has no version.
         let version = if source.starts_with('/') {
             let scan = || DatasetVersion::scan(source.as_ref(), MAX_SCANNED_ENTRIES);
@@ -62,11 +82,11 @@ impl NodeCache {
             // Do not log the source: a URL may contain a token.
             tracing::info!(id = entry.id, "a dataset was fetched");
         }
-        let link = task_mount.join(&entry.id);
-        if !link.exists() {
-            symlink(entry.path(), link).map_err(disk_error)?;
-        }
-        Ok((entry.path(), warning))
+        lend(&entry, task_mount)?;
+        Ok(DatasetCopy {
+            dir: entry.path(),
+            warning,
+        })
     }
 
     /// Runs the operator's program and stores its result. Aborts if the task ends or the data outgrows the store.
@@ -115,6 +135,15 @@ impl NodeCache {
     }
 }
 
+/// Keeps an item from eviction until the task ends.
+pub(super) fn lend(entry: &ItemGuard<'_>, task_mount: &Path) -> Result<(), PrepareError> {
+    let link = task_mount.join(&entry.id);
+    if !link.exists() {
+        symlink(entry.path(), link).map_err(disk_error)?;
+    }
+    Ok(())
+}
+
 /// Returns a warning unless the copy was compared with its whole source.
 fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<String> {
     let compared = match source {
@@ -132,7 +161,7 @@ fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<Str
 }
 
 /// Fails once the task has ended, which removes its mount.
-fn check_task_alive(task_mount: &Path) -> Result<(), PrepareError> {
+pub(super) fn check_task_alive(task_mount: &Path) -> Result<(), PrepareError> {
     if !task_mount.exists() {
         return Err(PrepareError::job_error("its task has ended"));
     }

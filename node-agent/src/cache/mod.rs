@@ -5,18 +5,19 @@
 //! in the store? --no--> leader: who has it? --a node--> copied from there, checked by its hash
 //!                                           `--nobody--> origin: masters (upload), registry or path (image)
 //! ```
-//! Datasets always come from the operator's program.
+//! Datasets never come from peers, but from S3 or the operator's program.
 
 mod dataset;
 mod image;
 mod peers;
 mod registry;
+mod s3;
 mod store;
 mod subprocess;
 mod upload;
 mod version;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -47,6 +48,8 @@ pub(crate) struct NodeCache {
     /// The account that pulls images, with registry credentials that dataset fetches must not read.
     pull_account: Option<UnixAccount>,
     image_hashes: Mutex<image::ImageHashCache>,
+    /// Newest first.
+    s3_checks: Mutex<VecDeque<s3::VersionCheck>>,
 }
 
 impl NodeCache {
@@ -84,6 +87,7 @@ impl NodeCache {
             copies,
             fetch_account,
             image_hashes: Mutex::default(),
+            s3_checks: Mutex::default(),
         })
     }
 

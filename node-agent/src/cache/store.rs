@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! files/ID        an upload or an image; only the agent can enter
-//! data/ID/        a dataset, which every account may read
+//! data/ID/        a dataset, which every account may read unless it is a user's from S3
 //! files/ID.json   the item's metadata; written last, deleted first, and touched at each use
 //! lent/TASK/ID    a link for each task that uses it, which prevents eviction
 //! tmp/            downloads in progress
@@ -33,7 +33,7 @@ const MAX_ITEMS: usize = 512;
 const RESERVE_BYTES: u64 = 2 << 30;
 /// On a small disk, the reserve is capped at the disk size divided by this.
 const RESERVE_DISK_DIVISOR: u64 = 8;
-const CANCEL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STORE_IS_FULL: &str =
     "the node's store is full (`store.size`), and tasks use all of its items";
 const DISK_IS_FULL: &str =
@@ -57,6 +57,13 @@ struct CacheIndex {
     items: BTreeMap<String, (SystemTime, StoredItem)>,
     /// The IDs of the items for which an `ItemGuard` exists.
     locked: BTreeSet<String>,
+}
+
+impl CacheIndex {
+    fn is_used(&self, id: &str, task_mounts: &[PathBuf]) -> bool {
+        let has_link = |task_mount: &PathBuf| task_mount.join(id).symlink_metadata().is_ok();
+        self.locked.contains(id) || task_mounts.iter().any(has_link)
+    }
 }
 
 /// Exclusive lock on one item: no other thread fetches or evicts the item while it is held.
@@ -176,6 +183,32 @@ impl CacheStore {
         }
     }
 
+    pub(super) fn item_path(&self, name: &str) -> PathBuf {
+        let kind = if name.starts_with(super::dataset::PREFIX) {
+            "data"
+        } else {
+            "files"
+        };
+        self.dir.join(kind).join(item_id(name))
+    }
+
+    pub(super) fn delete_if_unused(&self, name: String) -> io::Result<()> {
+        let id = item_id(&name);
+        let mut index = self.lock();
+        let task_mounts: Vec<PathBuf> = self.task_mounts.list().collect();
+        if !index.items.contains_key(&id) || index.is_used(&id, &task_mounts) {
+            return Ok(());
+        }
+        index.locked.insert(id.clone());
+        drop(index);
+        let victim = ItemGuard {
+            store: self,
+            name,
+            id,
+        };
+        victim.delete()
+    }
+
     /// Creates a private directory for a download in progress.
     pub(super) fn temp_dir(&self) -> Result<TempDir, PrepareError> {
         let dir = TempDir::new_in(self.dir.join("tmp")).map_err(disk_error)?;
@@ -235,16 +268,10 @@ impl CacheStore {
             }
 
             let task_mounts: Vec<PathBuf> = self.task_mounts.list().collect();
-            let is_used = |id: &String| {
-                index.locked.contains(id)
-                    || task_mounts
-                        .iter()
-                        .any(|task_mount| task_mount.join(id).symlink_metadata().is_ok())
-            };
             let oldest = index
                 .items
                 .iter()
-                .filter(|(id, _)| !is_used(id))
+                .filter(|(id, _)| !index.is_used(id, &task_mounts))
                 .min_by_key(|(_, (last_used, _))| *last_used);
             let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
             else {
@@ -270,12 +297,7 @@ impl CacheStore {
 impl ItemGuard<'_> {
     /// The item's path, whether or not it exists.
     pub(super) fn path(&self) -> PathBuf {
-        let kind = if self.name.starts_with(super::dataset::PREFIX) {
-            "data"
-        } else {
-            "files"
-        };
-        self.store.dir.join(kind).join(&self.id)
+        self.store.item_path(&self.name)
     }
 
     fn record_path(&self) -> PathBuf {

@@ -10,6 +10,7 @@ use crate::launch::container::ContainerRuntime;
 /// Enough for a few images of common frameworks, and some data.
 const DEFAULT_SIZE_BYTES: u64 = 100 << 30;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const SHIPPED_SCRIPT: &str = include_str!("../../../deploy/fetch-dataset");
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheConfig {
@@ -22,6 +23,8 @@ pub struct CacheConfig {
     pub(crate) runtime: Option<ContainerRuntime>,
     /// Program that fetches a dataset. Its arguments are a path or URL and an empty directory.
     pub fetch_dataset: Option<String>,
+    /// Whether the agent reads `s3://` datasets itself, instead of passing them to `fetch_dataset`.
+    pub s3_datasets: bool,
     /// Time limit for one pull or fetch.
     pub timeout: Duration,
 }
@@ -41,6 +44,11 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path) -> CacheConfig
             found
         }
     };
+    let fetch_dataset = table.absolute_path("fetch_dataset");
+    // The operator's own program may fetch S3, with credentials that users lack.
+    let s3_datasets = table
+        .flag("s3_datasets")
+        .unwrap_or_else(|| fetch_dataset.as_deref().is_none_or(is_shipped_script));
     CacheConfig {
         dir: table
             .absolute_path("dir")
@@ -50,7 +58,12 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path) -> CacheConfig
             .non_empty_text("account")
             .unwrap_or_else(|| "nobody".to_owned()),
         runtime,
-        fetch_dataset: table.absolute_path("fetch_dataset"),
+        fetch_dataset,
+        s3_datasets,
         timeout: table.duration("timeout").unwrap_or(DEFAULT_TIMEOUT),
     }
+}
+
+fn is_shipped_script(program: &str) -> bool {
+    std::fs::read_to_string(program).is_ok_and(|text| text == SHIPPED_SCRIPT)
 }

@@ -507,6 +507,7 @@ fn node_spec(
         services: true,
         scripts: preparer.cli_path.is_some(),
         object_store: true,
+        s3_datasets: config.store.s3_datasets,
     };
     let mut counted = config.node.counted.as_map().clone();
     if let Some(scratch) = &preparer.scratch {

@@ -148,8 +148,10 @@ impl Agent {
 
         self.preparer.cache.leader.send_replace(address.clone());
         // Masters of version 0.1.0 complain about unknown messages, so send this only if needed.
+        let cached = self.preparer.cache.contents();
         if self.node.admission.capabilities.datasets
-            || !self.preparer.cache.contents().items.is_empty()
+            || !cached.items.is_empty()
+            || !cached.datasets.is_empty()
         {
             self.report_cache_contents();
         }

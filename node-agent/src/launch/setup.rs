@@ -67,16 +67,16 @@ impl TaskPreparer {
             .create(launch.key)
             .map_err(directory_error(&task_mounts.path(launch.key)))?;
         for (name, source) in &setup.datasets {
-            let (dir, warning) = self
+            let copy = self
                 .cache
-                .dataset(source, &task_mount)
+                .dataset(launch, source, manifest.account(), &task_mount)
                 .map_err(|error| error.with_subject(&format!("dataset {name}")))?;
-            if let Some(warning) = warning {
+            if let Some(warning) = copy.warning {
                 warnings.push(format!("dataset {name} {warning}"));
             }
             manifest.env.insert(
                 format!("BERTH_DATASET_{}", name.to_uppercase()),
-                dir.display().to_string(),
+                copy.dir.display().to_string(),
             );
         }
         if let Some(image) = &setup.image {

@@ -268,6 +268,10 @@ pub enum Request {
         from_ms: u64,
         to_ms: u64,
     },
+    /// Internal to masters: ask whether an operator's program fetches this user's `s3://` datasets.
+    FindS3Program {
+        user: String,
+    },
 }
 
 /// The answer to a `Request`.
@@ -361,6 +365,9 @@ pub enum Response {
     },
     Teams(Vec<TeamView>),
     TeamUsage(TeamUsage),
+    S3Program {
+        exists: bool,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,6 +33,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_services: spec.admission.capabilities.services,
             takes_scripts: spec.admission.capabilities.scripts,
             takes_object_store: spec.admission.capabilities.object_store,
+            takes_s3_datasets: spec.admission.capabilities.s3_datasets,
             only_pods: spec.admission.only_pods,
         }
     }
@@ -71,6 +72,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                     services: wire.takes_services,
                     scripts: wire.takes_scripts,
                     object_store: wire.takes_object_store,
+                    s3_datasets: wire.takes_s3_datasets,
                 },
             },
         };

@@ -27,6 +27,9 @@ pub struct AgentCapabilities {
     /// Transfers to and from object stores.
     #[serde(default)]
     pub object_store: bool,
+    /// The agent reads `s3://` datasets itself, with the user's keys, instead of passing them to the program.
+    #[serde(default)]
+    pub s3_datasets: bool,
 }
 
 /// Describes which jobs a node accepts.
@@ -87,6 +90,12 @@ impl NodeAdmission {
         self.capabilities.object_store && is_entitled
     }
 
+    /// True if the node passes this user's `s3://` datasets to its operator's program.
+    pub fn has_s3_program(&self, user: &str) -> bool {
+        let accepts_user = self.users.is_empty() || self.users.iter().any(|own| own == user);
+        self.capabilities.datasets && !self.capabilities.s3_datasets && accepts_user
+    }
+
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
     pub fn rejection_reason(&self, needs: &AdmissionNeeds) -> Option<&'static str> {
         let supported = self.capabilities;
@@ -117,6 +126,8 @@ impl NodeAdmission {
             Some("the agent is too old for Slurm's jobs, or `berth` is not installed beside it")
         } else if required.object_store && !supported.object_store {
             Some("the agent is too old for object stores")
+        } else if required.s3_datasets && !supported.s3_datasets && !supported.datasets {
+            Some("the agent is too old for s3:// datasets, or `store.s3_datasets` is off")
         } else {
             None
         }

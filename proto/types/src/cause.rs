@@ -5,7 +5,7 @@
 
 use crate::host::SHUTTING_DOWN;
 use crate::node::CERTIFICATE_EXPIRED;
-use crate::{ApiError, NodeDrain, NodeState, NodeView, TaskExit};
+use crate::{ApiError, AttemptEnd, NodeDrain, NodeState, NodeView, TaskExit};
 
 /// Why a node is drained, which decides what ends the drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +60,15 @@ impl NodeDrain {
 
     pub fn ends_with_reboot(&self) -> bool {
         self.cause() == DrainCause::Reboot
+    }
+}
+
+impl AttemptEnd {
+    pub const STORE_OUTAGE: &str = "its object store is unavailable";
+
+    /// True if the attempt could not start for an outage of a dataset's store.
+    pub fn is_store_outage(&self) -> bool {
+        matches!(self, Self::NotStarted { reason } if reason.contains(Self::STORE_OUTAGE))
     }
 }
 

@@ -49,14 +49,7 @@ impl CheckpointSpec {
 
     /// The segments of an S3 `dir` before the first with a placeholder, which all elements of an array share.
     pub fn store_prefix(&self) -> Option<StoreUrl> {
-        if !self.has_store_dir() {
-            return None;
-        }
-        let fixed = match self.dir.split_once(['{', '$']) {
-            Some((before, _)) => before.rsplit_once('/')?.0,
-            None => self.dir.as_str(),
-        };
-        StoreUrl::parse(fixed).ok()
+        crate::object_store::dataset::fixed_prefix(&self.dir)
     }
 }
 

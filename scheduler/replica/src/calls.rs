@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use berth_api::{Request, Response};
-use berth_types::cluster_version::{RELEASE_0_3, REQUESTS_SINCE};
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::PodTransition;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
@@ -327,6 +327,7 @@ fn min_cluster_version(request: &Request) -> u32 {
         | Request::RecordSupply(_)
         | Request::ListImports
         | Request::ListUploads => SETUP_SINCE,
+        Request::FindS3Program { .. } => RELEASE_0_5,
         Request::ListScripts { .. } | Request::ResealScript(_) => GUARANTEES_SINCE,
         Request::ListServices
         | Request::Route(_)

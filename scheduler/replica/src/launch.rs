@@ -5,7 +5,9 @@ mod world;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_agent_protocol::{ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo};
+use berth_agent_protocol::{
+    ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo, TaskStores,
+};
 use berth_types::{
     Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, JobId, JobSpec, NodeId,
     Rank, SecretValue, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
@@ -79,6 +81,7 @@ struct WorldLayout {
     element: Option<ArrayElementInfo>,
     peers: Arc<[GroupPorts]>,
     secrets: Arc<[TaskSecret]>,
+    dataset_stores: Option<Arc<TaskStores>>,
     batch: Option<Arc<BatchLaunch>>,
 }
 
@@ -165,6 +168,7 @@ impl WorldLayout {
             master_addr: master_address(state, spec, attempt).unwrap_or_default(),
             idle_command: IDLE_COMMAND.map(String::from).into(),
             master_port: attempt.master_port,
+            dataset_stores: super::datasets::stores_for(state, spec, rendered.setup.as_deref()),
             envs: world::take_envs(&mut rendered),
             checkpoint_dir: checkpoint_subdir(&rendered.checkpoint_dir, job, epoch),
             rendered,
@@ -566,7 +570,7 @@ fn build_launch(
         usable_millicpu: usable_millicpu(state, spec, task),
         queue: spec.queue.clone(),
         joins: false,
-        stores: None,
+        stores: layout.dataset_stores.clone(),
         gradient_compression: spec.gradient_compression,
     };
     world::apply_role(launch, layout, spec, &spec.groups[group])

@@ -37,6 +37,7 @@ mod calls;
 mod clock;
 mod commands;
 mod config;
+mod datasets;
 mod disk;
 mod entries;
 mod errors;

@@ -217,7 +217,7 @@ impl PoolManager {
 
     /// The spec of the pool's nodes. Prefers the last observed one, even if no node is left, since the configuration
     /// may be less exact.
-    fn node_spec<'s>(&'s self, pool: &'s PoolConfig) -> &'s NodeSpec {
+    pub(super) fn node_spec<'s>(&'s self, pool: &'s PoolConfig) -> &'s NodeSpec {
         self.observed_specs.get(&pool.name).unwrap_or(&pool.node)
     }
 

@@ -234,6 +234,7 @@ impl Leader<'_> {
         let response = match &request {
             Request::ListPods(pod_query) => self.list_pods(*pod_query),
             Request::Route(report) => self.on_gateway_report(report),
+            Request::FindS3Program { user } => self.find_s3_program(user),
             Request::Status => Response::Status(Box::new(self.status_view())),
             Request::GetPolicy => Response::Policy(Box::new(self.policy_view())),
             Request::ExplainPolicy { job } => self.explain_policy(*job),

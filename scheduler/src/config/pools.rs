@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_config::ConfigSection;
 use berth_planner::policy::POOL_LABEL;
 use berth_replica::PoolConfig;
-use berth_types::{GpuInfo, NodeSpec};
+use berth_types::{AgentCapabilities, GpuInfo, NodeSpec};
 
 use super::{DURATION_RANGE, MasterConfig};
 
@@ -147,6 +147,13 @@ fn read_node_template(section: &mut ConfigSection<'_>) -> NodeSpec {
         port_count: ASSUMED_PORT_COUNT,
         ..NodeSpec::default()
     };
-    node.admission.capabilities.object_store = true;
+    // What every agent of this release has, until one of the pool's nodes has registered.
+    node.admission.capabilities = AgentCapabilities {
+        files: true,
+        services: true,
+        object_store: true,
+        s3_datasets: true,
+        ..AgentCapabilities::default()
+    };
     node
 }

@@ -94,6 +94,8 @@ fn pools_are_read_with_their_programs() {
     assert_eq!(big.config.node.labels["pool"], "big");
     assert_eq!(big.config.node.gpus.len(), 2);
     assert_eq!(big.config.node.millicpu, 8_000);
+    let offered = big.config.node.admission.capabilities;
+    assert!(offered.files && offered.services && offered.s3_datasets && !offered.datasets);
     assert_eq!(
         config.replica_config(PROPOSER, CLUSTER_ID).pools,
         std::slice::from_ref(&big.config)

@@ -50,7 +50,8 @@ impl v1::agents_server::Agents for AgentsService {
         let is_personal = !hello.spec.admission.users.is_empty();
         let mut stores = SessionStores::new(hello.spec.admission.clone());
         let (datasets, updates) = watch::channel(None);
-        if hello.spec.admission.capabilities.datasets {
+        let capabilities = hello.spec.admission.capabilities;
+        if capabilities.datasets || capabilities.s3_datasets {
             tokio::spawn(record_datasets(self.0.clone(), node.clone(), updates));
         }
         check_identity(caller.as_deref(), &node).map_err(|e| to_status(&e))?;

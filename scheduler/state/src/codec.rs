@@ -222,6 +222,7 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "files_digest",
     "owner_result",
     "may_resume",
+    "s3_datasets",
     "from",
     "object_store",
 ];

@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod cli;
+mod datasets;
 mod frameworks;
 mod hardware;
 mod harness;

@@ -115,6 +115,7 @@ fn capabilities(node: &NodeView) -> Vec<&'static str> {
         (supports.datasets, "datasets"),
         (supports.services, "services"),
         (supports.object_store, "object_store"),
+        (supports.s3_datasets, "s3_datasets"),
     ];
     flags
         .into_iter()

@@ -1,17 +1,21 @@
 //! Data locality: a job prefers nodes that have its datasets if it fits there equally well. It never waits for them.
 
 use berth_state::{Job, State};
+use berth_types::object_store::dataset::{is_s3, private_source};
 use berth_types::{NodeId, TaskPlacement};
 
 use crate::capacity::shape::RequestShape;
 use crate::place::candidates::CandidateSearch;
 use crate::place::{JobPlacement, place};
 
-/// True if a node has all of the job's datasets.
+/// True if a node has all of the job's datasets, in copies that its user may read.
 pub(crate) fn has_datasets(state: &State, job: &Job, node: NodeId) -> bool {
     job.spec.dataset_sources().all(|source| {
         let stored = state.datasets.get(&node);
-        stored.is_some_and(|stored| stored.contains(source))
+        stored.is_some_and(|stored| {
+            stored.contains(source)
+                || (is_s3(source) && stored.contains(&private_source(&job.spec.user, source)))
+        })
     })
 }
 

@@ -134,7 +134,9 @@ fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec
         abilities.scripts = false;
     }
     if cluster_version < RELEASE_0_5 && spec.admission.capabilities.object_store {
-        Arc::make_mut(&mut spec).admission.capabilities.object_store = false;
+        let abilities = &mut Arc::make_mut(&mut spec).admission.capabilities;
+        abilities.object_store = false;
+        abilities.s3_datasets = false;
     }
     if cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
         Arc::make_mut(&mut spec).counted = ResourceCounts::default();

@@ -62,6 +62,7 @@ fn register_node(users: &[&str], has_runtime: bool) -> Command {
             services: true,
             scripts: false,
             object_store: false,
+            s3_datasets: false,
         },
         ..NodeAdmission::default()
     };

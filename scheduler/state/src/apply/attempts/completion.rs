@@ -9,7 +9,7 @@
 //! - Failed or hung otherwise: restarts, the first time at once and then after a doubling back-off. Only this case is
 //!   charged to `max_restarts`, beyond which the job has failed.
 //! - A node could not start it: requeued after a short growing pause, at most [`MAX_START_FAULTS`] times in a row
-//!   unless it has checkpoints.
+//!   unless it has checkpoints. An outage of a dataset's store does not count.
 //! - A node was lost, or a GPU failed: requeued at once, all together at most [`MAX_NODE_FAULTS`] times.
 //! - Evicted: requeued at once.
 //!
@@ -20,6 +20,7 @@
 
 use std::sync::Arc;
 
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::unreleased::{METRICS_SINCE, QUEUE_LIMITS_SINCE};
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, FinalOutcome, JobId, JobSpec, MILLI, NodeId, PastAttempt,
@@ -42,6 +43,8 @@ pub const MAX_NODE_FAULTS: u32 = 100;
 
 /// The initial back-off after a node has failed to start an attempt.
 const START_FAULT_PAUSE_MS: u64 = 500;
+/// The pause before a job tries the store of its dataset again.
+const STORE_OUTAGE_PAUSE_MS: u64 = 15_000;
 /// Pauses double up to 2^5 = 32 times the first.
 const MAX_DOUBLINGS: u32 = 5;
 
@@ -156,7 +159,12 @@ enum NodeFaultVerdict {
 }
 
 /// Counts an end that a node caused, and decides whether the job gets another attempt.
-fn count_node_fault(job: &mut Job, end: &AttemptEnd) -> NodeFaultVerdict {
+fn count_node_fault(job: &mut Job, end: &AttemptEnd, cluster_version: u32) -> NodeFaultVerdict {
+    if cluster_version >= RELEASE_0_5 && end.is_store_outage() {
+        return NodeFaultVerdict::Retry {
+            pause_ms: STORE_OUTAGE_PAUSE_MS,
+        };
+    }
     let mut pause_ms = 0;
     if matches!(end, AttemptEnd::NotStarted { .. }) {
         pause_ms = exponential_ms(START_FAULT_PAUSE_MS, job.start_faults);
@@ -279,8 +287,9 @@ impl Transition<'_> {
     fn next_action(&mut self, id: JobId, end: &AttemptEnd) -> Option<NextAction> {
         let now = self.now();
         let reason = self.end_reason(id, end);
-        let restarts_at_once = self.state.cluster_version >= IMMEDIATE_RESTART_SINCE;
-        let detects_loops = self.state.cluster_version >= REQUEUE_HOLD_SINCE;
+        let version = self.state.cluster_version;
+        let restarts_at_once = version >= IMMEDIATE_RESTART_SINCE;
+        let detects_loops = version >= REQUEUE_HOLD_SINCE;
         self.on_replica_stopped(id, end, &reason);
         let job = self.state.job_mut(id)?;
         let restart = job.spec.restart.clone();
@@ -334,7 +343,7 @@ impl Transition<'_> {
             }
             AttemptEnd::NotStarted { .. }
             | AttemptEnd::NodeLost { .. }
-            | AttemptEnd::GpuFault { .. } => match count_node_fault(job, end) {
+            | AttemptEnd::GpuFault { .. } => match count_node_fault(job, end, version) {
                 NodeFaultVerdict::Retry { pause_ms } => retry(pause_ms, reason),
                 NodeFaultVerdict::GiveUp { times } => {
                     let reason = format!("{reason}; nodes failed it {times} times");

@@ -3,10 +3,21 @@
 
 use std::sync::Arc;
 
+use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::object_store::dataset::is_s3;
 use berth_types::{AdmissionNeeds, JobEnvironment, JobId, JobSpec, NodeSpec};
 
-use crate::JobKind;
 use crate::apply::transition::Transition;
+use crate::{JobKind, State};
+
+impl State {
+    /// True if some node passes this user's `s3://` datasets to its operator's program.
+    pub fn has_s3_program(&self, user: &str) -> bool {
+        self.nodes
+            .values()
+            .any(|node| node.spec.admission.has_s3_program(user))
+    }
+}
 
 impl Transition<'_> {
     /// Returns the spec with each group's `needs` filled in, and without its script payload.
@@ -26,6 +37,14 @@ impl Transition<'_> {
             JobKind::from_spec(spec).serves_requests() || spec.has_roles();
         needs.capabilities.scripts = JobKind::from_spec(spec).is_slurm();
         needs.capabilities.object_store = spec.needs_checkpoint_store();
+        // Where an operator's program fetches S3, the job may depend on its credentials.
+        if self.state.cluster_version >= RELEASE_0_5
+            && spec.dataset_sources().any(|source| is_s3(source))
+            && !self.state.has_s3_program(&spec.user)
+        {
+            needs.capabilities.s3_datasets = true;
+            needs.capabilities.datasets = spec.dataset_sources().any(|source| !is_s3(source));
+        }
 
         let mut spec = spec
             .without_payload()

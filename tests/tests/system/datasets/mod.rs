@@ -1,0 +1,3 @@
+//! Tests of datasets.
+
+mod object_store;
