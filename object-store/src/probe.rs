@@ -45,7 +45,15 @@ impl Store {
         }
         match store.head(url) {
             Ok(_) => Ok(()),
-            Err(error) if error.kind == StoreErrorKind::NotFound => Err(list_error),
+            // S3 denies the read of a missing object to those who may not list the whole bucket.
+            Err(error)
+                if matches!(
+                    error.kind,
+                    StoreErrorKind::NotFound | StoreErrorKind::Denied
+                ) =>
+            {
+                Err(list_error)
+            }
             Err(error) => Err(error),
         }
     }

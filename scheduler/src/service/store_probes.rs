@@ -1,5 +1,7 @@
 //! What a submission asks of object stores: whether its URLs work, and which checkpoints are there.
 
+mod datasets;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -33,6 +35,9 @@ type LookupResult = Result<Vec<CheckpointRecord>, StoreError>;
 pub(super) struct SubmissionStores {
     /// The key of the workflow's job that is being resolved, for errors.
     pub(super) job_key: String,
+    /// Whether the workflow gives that job dependencies, which are not yet in its spec.
+    pub(super) has_dependencies: bool,
+    has_s3_program: Option<bool>,
     secrets: Option<Vec<SealedSecret>>,
     started: Option<Instant>,
     passed_buckets: BTreeSet<(Option<String>, ProbeKind)>,
@@ -51,18 +56,6 @@ impl SubmissionStores {
         };
         let result = self.probe(shared, spec, &url, ProbeKind::Write).await?;
         result.map_err(|error| self.refusal("checkpoint.dir", error))
-    }
-
-    /// Refuses `field` if the user can read nothing at or under `url`.
-    pub(super) async fn probe_read(
-        &mut self,
-        shared: &MasterContext,
-        spec: &JobSpec,
-        url: &StoreUrl,
-        field: &str,
-    ) -> Result<(), ApiError> {
-        let result = self.probe(shared, spec, url, ProbeKind::Read).await?;
-        result.map_err(|error| self.refusal(field, error))
     }
 
     /// The outer error is the cluster's, and the inner one the store's.

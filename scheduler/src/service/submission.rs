@@ -129,6 +129,7 @@ async fn resolve_workflow(
         let spec = Arc::make_mut(&mut job.spec);
         script_payloads::seal(shared, spec)?;
         resolver.stores.job_key.clone_from(&job.key);
+        resolver.stores.has_dependencies = !job.after.is_empty();
         resolver.resolve(shared, spec).await?;
     }
     Ok(())
@@ -244,6 +245,7 @@ impl SpecResolver {
             }
         }
         self.stores.probe_checkpoint_dir(shared, spec).await?;
+        self.stores.probe_datasets(shared, spec).await?;
         inherited_checkpoints::resolve(&mut self.stores, shared, spec).await?;
         stored_checkpoints::resolve_from(&mut self.stores, shared, spec).await?;
 
