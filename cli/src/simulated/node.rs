@@ -56,6 +56,7 @@ pub(super) fn spec(number: u32, node_count: u32) -> v1::NodeSpec {
         takes_files: true,
         takes_services: true,
         takes_object_store: true,
+        takes_s3_datasets: true,
         ..v1::NodeSpec::default()
     }
 }
