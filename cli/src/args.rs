@@ -10,6 +10,7 @@ mod pmix;
 mod policy;
 mod queue;
 mod reservation;
+mod restore;
 mod sbatch;
 mod service;
 mod site;
@@ -37,6 +38,7 @@ pub(crate) use pmix::PmixArgs;
 pub(crate) use policy::{DEFAULT_OBJECTIVE, PolicySubcommand};
 pub(crate) use queue::{QueueAction, QueueSetArgs};
 pub(crate) use reservation::ReservationAction;
+pub(crate) use restore::RestoreArgs;
 pub(crate) use service::{GatewayArgs, KeyAction, KeyArgs};
 pub(crate) use site::{
     ConfigAction, QosAction, SiteCommand, SiteFileArgs, TeamAction, TeamSetArgs,
@@ -641,33 +643,6 @@ pub(crate) enum MastersAction {
         #[arg(long)]
         address: Option<String>,
     },
-}
-
-/// `berth restore`.
-#[derive(Debug, Args)]
-pub(crate) struct RestoreArgs {
-    /// Backup file, from `berth backup`
-    pub(crate) file: PathBuf,
-    /// Data directory to create; must be empty if it exists
-    #[arg(long)]
-    pub(crate) data_dir: PathBuf,
-    /// Id of the master whose data directory this is
-    #[arg(long)]
-    pub(crate) id: u64,
-    /// Address of the master, if it is the only one
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        required_unless_present = "master",
-        conflicts_with = "master"
-    )]
-    pub(crate) address: Option<String>,
-    /// With several masters: repeat for each master of the new cluster, and use the same list on all of them
-    #[arg(long, value_name = "ID=HOST:PORT")]
-    pub(crate) master: Vec<String>,
-    /// Job ids to skip: more than were issued after the backup, and the same for every master [default: 1000000]
-    #[arg(long, value_name = "IDS")]
-    pub(crate) bump: Option<u64>,
 }
 
 /// `berth init`.

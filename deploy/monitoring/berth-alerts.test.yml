@@ -50,6 +50,30 @@ tests:
       - {eval_time: 3h, alertname: BerthGpusIdleWhileJobsWait}
       - {eval_time: 3h, alertname: BerthJobWastesGpus}
 
+  - name: backups work for an hour, and then fail
+    interval: 1m
+    input_series:
+      - {series: 'berth_backup_interval_seconds{master="1"}', values: '3600x180'}
+      - {series: 'berth_backup_age_seconds{master="1"}', values: '0+60x180'}
+      - {series: 'berth_backup_failing{master="1"}', values: '0x60 1x120'}
+    alert_rule_test:
+      - {eval_time: 70m, alertname: BerthBackupFails}
+      - eval_time: 3h
+        alertname: BerthBackupFails
+        exp_alerts:
+          - exp_labels: {severity: warning, master: "1"}
+            exp_annotations:
+              summary: Scheduled backups fail
+              description: The leader cannot write a backup or delete old ones. `berth status` says why.
+      - {eval_time: 70m, alertname: BerthBackupOverdue}
+      - eval_time: 3h
+        alertname: BerthBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, master: "1"}
+            exp_annotations:
+              summary: The cluster has no recent backup
+              description: The leader has seen no backup from the last two intervals. See `berth status`.
+
   - name: each alert comes with its cause
     interval: 1m
     input_series:

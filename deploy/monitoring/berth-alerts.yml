@@ -59,6 +59,22 @@ groups:
           summary: The clock of master {{ $labels.master }} is off by {{ $value | humanizeDuration }}
           description: A master whose clock is off by more than 10 s does not lead. Check its time service.
 
+      - alert: BerthBackupFails
+        expr: berth_backup_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Scheduled backups fail
+          description: The leader cannot write a backup or delete old ones. `berth status` says why.
+
+      - alert: BerthBackupOverdue
+        expr: berth_backup_interval_seconds unless berth_backup_age_seconds < 2 * berth_backup_interval_seconds
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has no recent backup
+          description: The leader has seen no backup from the last two intervals. See `berth status`.
+
   - name: berth-nodes
     rules:
       - alert: BerthNodeLost

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 use crate::service::forwarded;
 use crate::shared::MasterContext;
-pub(crate) use disk::ChunkStore;
+pub(crate) use disk::{ChunkStore, chunk_path, is_chunk_path};
 
 const FIRST_MAINTENANCE_DELAY: Duration = Duration::from_secs(20);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(300);

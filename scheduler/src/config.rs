@@ -2,6 +2,7 @@
 //!
 //! `deploy/debian/scheduler.toml` shows every key with its default.
 
+mod backups;
 mod health;
 mod notifications;
 mod object_store;
@@ -21,8 +22,9 @@ use berth_types::{MasterId, MasterInfo, ValidationError};
 use thiserror::Error;
 
 pub use crate::history::HistoryRetention;
+pub use backups::{BackupConfig, BackupRetention};
 pub use notifications::{MailTransport, NotificationConfig};
-pub use object_store::ObjectStoreConfig;
+pub use object_store::{ObjectStoreConfig, StoreConnection};
 pub use pools::PoolSettings;
 pub use users::{SubmitHookConfig, UsersConfig};
 
@@ -133,6 +135,8 @@ pub struct MasterConfig {
     /// How long finished jobs are kept.
     pub history: HistoryRetention,
     pub object_store: ObjectStoreConfig,
+    /// `None` without a store for them.
+    pub backups: Option<BackupConfig>,
 }
 
 #[derive(Debug, Error)]
@@ -250,6 +254,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         root.ok_or_report("policy", result)
     });
     let default = ReplicaConfig::default();
+    let object_store = object_store::read(root.table("object_store"), tls_dir.as_deref());
     let config = MasterConfig {
         join: root.flag("join").unwrap_or(false),
         metrics: metrics.and_then(|text| root.ok_or_report("metrics", metrics_address(&text))),
@@ -275,7 +280,8 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         notifications: notifications::read(root.table("messages")),
         health: health::read(root.table("health")),
         history: HistoryRetention::read(root.table("history")),
-        object_store: object_store::read(root.table("object_store"), tls_dir.as_deref()),
+        backups: backups::read(root.table("backups"), &object_store),
+        object_store,
         train_at: root
             .non_empty_text("train_at")
             .and_then(|text| root.ok_or_report("train_at", time_of_day(&text))),

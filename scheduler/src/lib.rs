@@ -2,7 +2,7 @@
 //!
 //! Contains the event loop that feeds the replica and applies its effects, the threads for blocking work (storage,
 //! policy, snapshots, history, reads), the gRPC services, the streams to other masters, the configuration file, and
-//! restoring from a backup. All decisions belong in `berth_replica`.
+//! making and restoring backups. All decisions belong in `berth_replica`.
 //!
 //! ```text
 //! gRPC services, peers, agents --inbox--> event loop (replica) --+--> storage thread --Persisted--> inbox
@@ -18,6 +18,7 @@
 //! - **A full disk is treated as one that hangs.** Nothing is written below the reserve, so no write fails halfway.
 
 mod audit;
+mod backups;
 mod chunk_store;
 mod clock;
 pub mod config;

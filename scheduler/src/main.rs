@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use berth_host::service;
 use berth_raft_store::StoreBackend;
 use berth_scheduler::restore::{self, RestoreOptions, RestoreSummary};
@@ -66,21 +66,25 @@ enum Command {
 
 #[derive(clap::Args)]
 struct RestoreArgs {
-    /// The backup file.
+    /// A backup file, or the URL of a backup or of its store.
+    #[arg(long, value_name = "FILE|URL", required_unless_present = "config")]
+    backup: Option<PathBuf>,
+    /// The master's configuration file, for the store's keys and the defaults of the other options.
     #[arg(long, value_name = "FILE")]
-    backup: PathBuf,
+    config: Option<PathBuf>,
     /// The directory to create; must not exist or be empty.
-    #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "config")]
+    data_dir: Option<PathBuf>,
     /// The id of the master that will use the directory.
-    #[arg(long)]
-    id: u64,
+    #[arg(long, required_unless_present = "config")]
+    id: Option<u64>,
     /// Each master of the new cluster; the same list for every one of them.
-    #[arg(long = "master", value_name = "ID=HOST:PORT", required = true, value_parser = parse_master)]
+    #[arg(long = "master", value_name = "ID=HOST:PORT", value_parser = parse_master)]
+    #[arg(required_unless_present = "config")]
     masters: Vec<(MasterId, MasterInfo)>,
-    /// Storage backend.
-    #[arg(long, default_value = "redb", value_parser = StoreBackend::from_str)]
-    storage: StoreBackend,
+    /// Storage backend; redb by default.
+    #[arg(long, value_parser = StoreBackend::from_str)]
+    storage: Option<StoreBackend>,
     /// How many job ids to skip; the same for every master.
     #[arg(long, value_name = "IDS", default_value_t = DEFAULT_ID_BUMP)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_ID_BUMP))]
@@ -132,14 +136,45 @@ fn main() -> ExitCode {
     }
 }
 
-fn restore(args: RestoreArgs) -> ExitCode {
-    let options = RestoreOptions {
-        backup: args.backup,
-        data_dir: args.data_dir,
-        id: MasterId(args.id),
+/// Takes what the command line leaves out from the configuration.
+fn restore_options(mut args: RestoreArgs) -> anyhow::Result<RestoreOptions> {
+    let config = args.config.as_deref().map(MasterConfig::load).transpose()?;
+    if let Some(config) = &config {
+        if let Some(backups) = &config.backups {
+            args.backup
+                .get_or_insert_with(|| backups.url.to_string().into());
+        }
+        args.data_dir.get_or_insert_with(|| config.data_dir.clone());
+        args.id.get_or_insert(config.id.0);
+        args.storage = args.storage.or(config.storage.parse().ok());
+        if args.masters.is_empty() {
+            ensure!(
+                !config.join,
+                "`join` is set; remove it, and list all masters of the new cluster as [[masters]]"
+            );
+            args.masters.clone_from(&config.masters);
+        }
+    }
+    Ok(RestoreOptions {
+        backup: args
+            .backup
+            .context("the configuration has no store; name a backup")?,
+        config,
+        data_dir: args.data_dir.context("pass --data-dir")?,
+        id: MasterId(args.id.context("pass --id")?),
         masters: args.masters,
-        backend: args.storage,
+        backend: args.storage.unwrap_or(StoreBackend::Redb),
         bump: args.bump,
+    })
+}
+
+fn restore(args: RestoreArgs) -> ExitCode {
+    let options = match restore_options(args) {
+        Ok(options) => options,
+        Err(error) => {
+            print_error(error);
+            return ExitCode::from(EXIT_BAD_CONFIG);
+        }
     };
     match restore::restore(&options) {
         Ok(RestoreSummary {
@@ -147,15 +182,20 @@ fn restore(args: RestoreArgs) -> ExitCode {
             finished,
             index,
             next_job,
+            url,
+            warnings,
         }) => {
+            if let Some(url) = url {
+                println!("restored {url}");
+            }
             let dir = options.data_dir.display();
             let id = options.id;
             println!(
                 "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; the next job id is {next_job}"
             );
-            eprintln!(
-                "hint: a backup has no uploads; copy `uploads/` from an old data directory into {dir}"
-            );
+            for warning in warnings {
+                eprintln!("warning: {warning}");
+            }
             ExitCode::SUCCESS
         }
         Err(error) => {

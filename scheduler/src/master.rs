@@ -48,7 +48,8 @@ use crate::sessions::AgentSessions;
 use crate::shared::{LeaderStatus, MAX_WATCHER_LAG, MasterContext};
 use crate::submit_hook::SubmitHookRunner;
 use crate::{
-    history_gap, image_imports, metrics, notifications, service, snapshots, storage, training,
+    backups, history_gap, image_imports, metrics, notifications, service, snapshots, storage,
+    training,
 };
 
 /// Service names for gRPC health checks. The empty name stands for the whole master.
@@ -177,12 +178,7 @@ impl Master {
             let reason = berth_tls::describe_failure(&error);
             StartError::Setting(format!("`secret_keys`: {reason}"))
         })?;
-        if config.object_store.site.is_some() {
-            config
-                .object_store
-                .site_access()
-                .map_err(StartError::Setting)?;
-        }
+        check_store_files(config).map_err(StartError::Setting)?;
         let audit = AuditLog::open(config)?;
         let unix_socket = service::socket::listen(config.users.socket.as_deref())?;
 
@@ -278,6 +274,17 @@ impl Master {
         }
         Ok(())
     }
+}
+
+/// Reports an unusable file of keys or certificates at the start, and not at its first use.
+fn check_store_files(config: &MasterConfig) -> Result<(), String> {
+    if config.object_store.site.is_some() {
+        config.object_store.site_access()?;
+    }
+    if let Some(backups) = &config.backups {
+        backups.connection.credentials()?;
+    }
+    Ok(())
 }
 
 /// Joins all threads. The error names the first one that panicked.
@@ -479,7 +486,7 @@ async fn maintain_certificates(acceptor: Weak<MasterAcceptor>) {
     }
 }
 
-/// Runs image imports, notifications, upload maintenance and nightly training until the event loop ends.
+/// Runs image imports, notifications, upload maintenance, backups and nightly training until the event loop ends.
 async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
     let mut leader = shared.leader.clone();
     tokio::select! {
@@ -490,6 +497,7 @@ async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
         () = object_store::retention::run(&shared) => {}
         () = notifications::run(&shared) => {}
         () = chunk_store::maintain(&shared) => {}
+        () = backups::run(&shared, config.backups.as_ref()) => {}
         () = training::run_daily(&shared, &config) => {}
     }
 }

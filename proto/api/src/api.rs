@@ -27,7 +27,7 @@ use crate::views::{
     AllocationsPage, AllocationsRequest, ClusterOverview, JobMetricsView, OverviewRequest,
 };
 
-pub use cluster::{MasterView, NodeCounts, StatusView};
+pub use cluster::{BackupStatus, MasterView, NodeCounts, StatusView};
 
 /// Variants are encoded by position, so they are in the order of their introduction and not grouped by topic.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

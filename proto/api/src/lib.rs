@@ -12,5 +12,7 @@ pub mod gateway;
 pub mod planning;
 pub mod views;
 
-pub use api::{AcceptedWorkflow, MasterView, NodeCounts, Request, Response, StatusView, WhyView};
+pub use api::{
+    AcceptedWorkflow, BackupStatus, MasterView, NodeCounts, Request, Response, StatusView, WhyView,
+};
 pub use gateway::GatewayReport;

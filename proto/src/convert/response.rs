@@ -1,6 +1,6 @@
 //! Conversions for responses. `TryFrom<Response>` fails with the contained error if the response is `Response::Error`.
 
-use berth_api::{MasterView, NodeCounts, Response, StatusView};
+use berth_api::{BackupStatus, MasterView, NodeCounts, Response, StatusView};
 use berth_types::{ApiError, ClusterEvent, ErrorKind, JobId, MasterInfo};
 use prost::Message;
 
@@ -123,9 +123,11 @@ convert! {
     flatten info: MasterInfo { address }
 }
 
+convert! { BackupStatus: From<v1::BackupStatus> { interval_ms, last_ms, last_url, error } }
+
 convert! {
     StatusView: TryFrom<v1::StatusResponse> |value, wire| {
-        cluster_id, cluster_version, term, applied, masters, policy, time_ms, alarm,
+        cluster_id, cluster_version, term, applied, masters, policy, time_ms, alarm, backups,
     }
     flatten nodes: NodeCounts {
         ready as nodes_ready, quarantined as nodes_quarantined, draining as nodes_draining,

@@ -77,6 +77,21 @@ pub fn backup(
     snapshot: &RaftSnapshot,
     history: &dyn HistoryStore,
 ) -> Result<BackupInfo, StoreError> {
+    let mut file = AtomicFile::create(path).map_err(StoreError::io("create", path))?;
+    let info = write_backup(&mut file, path, cluster, created_unix_ms, snapshot, history)?;
+    file.finish().map_err(StoreError::io("write", path))?;
+    Ok(info)
+}
+
+/// Like [`backup`], but into a stream, which `path` names in errors.
+pub fn write_backup(
+    out: &mut dyn Write,
+    path: &Path,
+    cluster: &str,
+    created_unix_ms: u64,
+    snapshot: &RaftSnapshot,
+    history: &dyn HistoryStore,
+) -> Result<BackupInfo, StoreError> {
     let last_seq = history.last_seq();
     let header = BackupHeader {
         cluster: cluster.to_owned(),
@@ -85,9 +100,8 @@ pub fn backup(
         snapshot_bytes: snapshot.data.len() as u64,
         history_count: history.count(),
     };
-    let file = AtomicFile::create(path).map_err(StoreError::io("create", path))?;
     let mut out = ChecksumWriter {
-        out: BufWriter::new(file),
+        out: BufWriter::new(out),
         crc: crc32fast::Hasher::new(),
         bytes: 0,
         path,
@@ -146,7 +160,7 @@ fn write_history(
 }
 
 struct ChecksumWriter<'a> {
-    out: BufWriter<AtomicFile>,
+    out: BufWriter<&'a mut dyn Write>,
     crc: crc32fast::Hasher,
     bytes: u64,
     path: &'a Path,
@@ -161,14 +175,12 @@ impl ChecksumWriter<'_> {
             .map_err(StoreError::io("write", self.path))
     }
 
-    /// Appends the checksum, makes the file durable and returns its size.
+    /// Appends the checksum, and returns the size.
     fn finish(mut self) -> Result<u64, StoreError> {
         let crc = self.crc.clone().finalize();
         self.write(&crc.to_le_bytes())?;
         self.out
-            .into_inner()
-            .map_err(|e| e.into_error())
-            .and_then(AtomicFile::finish)
+            .flush()
             .map_err(StoreError::io("write", self.path))?;
         Ok(self.bytes)
     }

@@ -51,7 +51,7 @@ mod sled_engine;
 mod snapshot_file;
 mod store;
 
-pub use backup::{BackupInfo, backup, read_backup, read_backup_info, restore};
+pub use backup::{BackupInfo, backup, read_backup, read_backup_info, restore, write_backup};
 pub use error::StoreError;
 pub use history::{HistoryRecord, HistoryStore, VerifyReport};
 pub use identity::{read_backend, read_member_id};

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, CloseCause, Directive};
-use berth_api::{Request, Response};
+use berth_api::{BackupStatus, Request, Response};
 use berth_raft::PersistBatch;
 use berth_types::{ClusterEvent, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
 use bytes::Bytes;
@@ -93,6 +93,8 @@ pub enum Input {
     StoreAnswer(Box<StoreAnswer>),
     /// Answer to [`Effect::CheckState`]: the first broken invariant.
     StateChecked(Option<String>),
+    /// What the shell has seen of the scheduled backups, so that a status asked of any master has it.
+    BackupsChecked(Option<BackupStatus>),
     /// Answer to [`Effect::TakeSnapshot`].
     SnapshotTaken {
         /// The log index from the request.

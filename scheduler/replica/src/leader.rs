@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_api::BackupStatus;
 use berth_raft::RaftNode;
 use berth_types::{JobId, MasterId};
 
@@ -84,6 +85,7 @@ pub(super) struct Leader<'r> {
     pub(super) announced: &'r AnnouncedPeers,
     /// The broken invariant that has stopped planning, if any.
     pub(super) alarm: Option<&'r str>,
+    pub(super) backups: Option<&'r BackupStatus>,
     pub(super) agents: &'r mut AgentTracker,
     pub(super) rounds: &'r mut RoundScheduler,
     pub(super) rollout_stats: &'r mut RolloutStats,
@@ -112,6 +114,7 @@ impl Replica {
             versions: &mut self.versions,
             announced: &self.announced,
             alarm: self.alarm.violation.as_deref(),
+            backups: self.backups.as_ref(),
             agents: &mut memory.agents,
             rounds: &mut memory.rounds,
             rollout_stats: &mut memory.rollout_stats,

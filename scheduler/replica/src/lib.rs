@@ -62,6 +62,7 @@ mod snapshots;
 mod submission;
 mod version;
 
+use berth_api::BackupStatus;
 use berth_raft::{
     Membership, RaftConfig, RaftError, RaftNode, RaftReady, RaftSnapshot, RaftStatus, RecoveredLog,
 };
@@ -128,6 +129,7 @@ pub struct Replica {
     bootstrapping: bool,
     /// A broken invariant found here stops this master's planning.
     alarm: alarm::InvariantAlarm,
+    backups: Option<BackupStatus>,
     stopped: Option<String>,
 }
 
@@ -178,6 +180,7 @@ impl Replica {
             snapshot_index: None,
             bootstrapping: false,
             alarm: alarm::InvariantAlarm::default(),
+            backups: None,
             stopped: None,
         };
 
@@ -292,6 +295,7 @@ impl Replica {
             }
             Input::StoreAnswer(_) => {}
             Input::StateChecked(violation) => self.on_state_checked(violation),
+            Input::BackupsChecked(status) => self.backups = status,
             Input::SnapshotTaken { index, data } => self.on_snapshot_taken(index, data, out),
         }
     }

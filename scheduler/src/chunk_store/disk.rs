@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::MasterConfig;
 
+const UPLOADS_DIR: &str = "uploads";
 /// How long an unused chunk is kept, for the next upload of the same directory.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Retention while the store is more than half full: long enough for an upload in progress.
@@ -45,10 +46,26 @@ fn no_space(reason: impl Display) -> ApiError {
     )
 }
 
+/// Names come from clients, and must not lead out of the user's directory.
+fn file_name(sha256: &str) -> &str {
+    if is_sha256(sha256) { sha256 } else { "none" }
+}
+
+/// A chunk's path within a data directory, or within a series of backups.
+pub(crate) fn chunk_path(user: &str, sha256: &str) -> String {
+    let user_hash = hex(&Sha256::digest(user));
+    format!("{UPLOADS_DIR}/{user_hash}/{}", file_name(sha256))
+}
+
+pub(crate) fn is_chunk_path(path: &str) -> bool {
+    let segments: Vec<&str> = path.split('/').collect();
+    matches!(segments[..], [UPLOADS_DIR, user, chunk] if is_sha256(user) && is_sha256(chunk))
+}
+
 impl ChunkStore {
     pub(crate) fn new(config: &MasterConfig) -> Self {
         Self {
-            dir: config.data_dir.join("uploads"),
+            dir: config.data_dir.join(UPLOADS_DIR),
             capacity_bytes: config.users.upload_space_bytes,
             min_free_bytes: MIN_FREE_BYTES.saturating_add(config.disk_reserve_bytes.unwrap_or(0)),
             used_bytes: AtomicU64::new(0),
@@ -56,9 +73,7 @@ impl ChunkStore {
     }
 
     pub(super) fn path(&self, user: &str, sha256: &str) -> PathBuf {
-        // Names come from clients, and must not lead out of the user's directory.
-        let name = if is_sha256(sha256) { sha256 } else { "none" };
-        self.user_dir(user).join(name)
+        self.user_dir(user).join(file_name(sha256))
     }
 
     pub(super) fn user_dir(&self, user: &str) -> PathBuf {

@@ -17,6 +17,16 @@ const AWS: &str = "aws";
 pub struct ObjectStoreConfig {
     /// `None` without a `url`.
     pub site: Option<SiteStore>,
+    pub connection: StoreConnection,
+    /// The endpoints that users' own stores may have; any if `None`.
+    pub allowed_endpoints: Option<Vec<String>>,
+}
+
+/// How the masters reach a store of the operator's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreConnection {
+    /// The table that has these keys, for errors.
+    table: String,
     /// Empty for AWS.
     pub endpoint: String,
     pub region: String,
@@ -24,16 +34,17 @@ pub struct ObjectStoreConfig {
     pub ca_file: Option<PathBuf>,
     /// Without it, requests are anonymous.
     pub credentials_file: Option<PathBuf>,
-    /// The endpoints that users' own stores may have; any if `None`.
-    pub allowed_endpoints: Option<Vec<String>>,
+}
+
+pub(super) fn read_url(section: &mut ConfigSection<'_>) -> Option<StoreUrl> {
+    let text = section.non_empty_text("url")?;
+    let parsed =
+        StoreUrl::parse(&text).map_err(|error| (error.to_string(), error.hint().to_owned()));
+    section.ok_or_report("url", parsed)
 }
 
 pub(super) fn read(mut section: ConfigSection<'_>, tls_dir: Option<&Path>) -> ObjectStoreConfig {
-    let url = section.non_empty_text("url").and_then(|text| {
-        let parsed =
-            StoreUrl::parse(&text).map_err(|error| (error.to_string(), error.hint().to_owned()));
-        section.ok_or_report("url", parsed)
-    });
+    let url = read_url(&mut section);
     let checkpoints = section.flag("checkpoints").unwrap_or(true);
     let retention_ms = super::ms(section.duration("retention").unwrap_or(DEFAULT_RETENTION));
     if retention_ms == 0 {
@@ -45,7 +56,7 @@ pub(super) fn read(mut section: ConfigSection<'_>, tls_dir: Option<&Path>) -> Ob
         None if tls_dir.is_none() => vec![ANY_USER.to_owned()],
         None => Vec::new(),
     };
-    let has_bucket = url.as_ref().is_some_and(|url| url.bucket().is_some());
+    let connection = StoreConnection::read(&mut section, url.as_ref());
     let config = ObjectStoreConfig {
         site: url.map(|url| SiteStore {
             url,
@@ -53,23 +64,9 @@ pub(super) fn read(mut section: ConfigSection<'_>, tls_dir: Option<&Path>) -> Ob
             retention_ms,
             trusted_users,
         }),
-        endpoint: section.non_empty_text("endpoint").unwrap_or_default(),
-        region: section.non_empty_text("region").unwrap_or_default(),
-        ca_file: section.absolute_path("ca_file").map(PathBuf::from),
-        credentials_file: section.absolute_path("credentials_file").map(PathBuf::from),
+        connection,
         allowed_endpoints: section.texts("allowed_endpoints"),
     };
-    let has_s3_keys = !config.endpoint.is_empty()
-        || !config.region.is_empty()
-        || config.ca_file.is_some()
-        || config.credentials_file.is_some();
-    if has_s3_keys && !has_bucket && !section.has_error("url") {
-        let hint = "give s3://BUCKET/PREFIX, or drop `endpoint`, `region`, `ca_file` and `credentials_file`";
-        section.add_error("url", "names no bucket", hint);
-    }
-    if !config.endpoint.is_empty() {
-        check_endpoint(&section, "endpoint", &config.endpoint);
-    }
     for (index, endpoint) in config.allowed_endpoints.iter().flatten().enumerate() {
         if endpoint != AWS {
             check_endpoint(&section, &format!("allowed_endpoints[{index}]"), endpoint);
@@ -97,30 +94,7 @@ impl ObjectStoreConfig {
         if self.site.is_none() {
             return Err("this master has no `object_store.url`".to_owned());
         }
-        let mut access = StoreAccess {
-            endpoint: self.endpoint.clone(),
-            region: self.region.clone(),
-            ..StoreAccess::site("")
-        };
-        if let Some(path) = &self.credentials_file {
-            access.settings = parse_credentials(&read_file("credentials_file", path)?);
-            if !access
-                .credentials()
-                .is_ok_and(|keys| !keys.access_key_id.is_empty())
-            {
-                let hint = "write aws_access_key_id and aws_secret_access_key, under [default] or no profile";
-                return Err(format!(
-                    "`object_store.credentials_file` lacks a key: {hint}"
-                ));
-            }
-        }
-        if let Some(path) = &self.ca_file {
-            access.settings.push(plain_setting(
-                setting::CA_BUNDLE,
-                &read_file("ca_file", path)?,
-            ));
-        }
-        Ok(access)
+        self.connection.access()
     }
 
     /// Refuses a user's store at an endpoint that the site does not allow.
@@ -152,9 +126,67 @@ impl ObjectStoreConfig {
     }
 }
 
-fn read_file(key: &str, path: &Path) -> Result<String, String> {
-    std::fs::read_to_string(path)
-        .map_err(|error| format!("`object_store.{key}` cannot be read: {error}"))
+impl StoreConnection {
+    pub(super) fn read(section: &mut ConfigSection<'_>, url: Option<&StoreUrl>) -> Self {
+        let config = Self {
+            table: section.path().to_owned(),
+            endpoint: section.non_empty_text("endpoint").unwrap_or_default(),
+            region: section.non_empty_text("region").unwrap_or_default(),
+            ca_file: section.absolute_path("ca_file").map(PathBuf::from),
+            credentials_file: section.absolute_path("credentials_file").map(PathBuf::from),
+        };
+        let has_bucket = url.is_some_and(|url| url.bucket().is_some());
+        let has_s3_keys = !config.endpoint.is_empty()
+            || !config.region.is_empty()
+            || config.ca_file.is_some()
+            || config.credentials_file.is_some();
+        if has_s3_keys && !has_bucket && !section.has_error("url") {
+            let hint = "give s3://BUCKET/PREFIX, or drop `endpoint`, `region`, `ca_file` and `credentials_file`";
+            section.add_error("url", "names no bucket", hint);
+        }
+        if !config.endpoint.is_empty() {
+            check_endpoint(section, "endpoint", &config.endpoint);
+        }
+        config
+    }
+
+    /// Reads the files on every call.
+    pub(crate) fn credentials(&self) -> Result<StoreCredentials, String> {
+        self.access()?.credentials()
+    }
+
+    fn access(&self) -> Result<StoreAccess, String> {
+        let mut access = StoreAccess {
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            ..StoreAccess::site("")
+        };
+        if let Some(path) = &self.credentials_file {
+            access.settings = parse_credentials(&self.read_file("credentials_file", path)?);
+            if !access
+                .credentials()
+                .is_ok_and(|keys| !keys.access_key_id.is_empty())
+            {
+                let hint = "write aws_access_key_id and aws_secret_access_key, under [default] or no profile";
+                return Err(format!(
+                    "`{}.credentials_file` lacks a key: {hint}",
+                    self.table
+                ));
+            }
+        }
+        if let Some(path) = &self.ca_file {
+            access.settings.push(plain_setting(
+                setting::CA_BUNDLE,
+                &self.read_file("ca_file", path)?,
+            ));
+        }
+        Ok(access)
+    }
+
+    fn read_file(&self, key: &str, path: &Path) -> Result<String, String> {
+        std::fs::read_to_string(path)
+            .map_err(|error| format!("`{}.{key}` cannot be read: {error}", self.table))
+    }
 }
 
 fn plain_setting(name: &str, value: &str) -> TaskSecret {

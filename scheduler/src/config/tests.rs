@@ -291,6 +291,38 @@ fn object_store_errors_name_their_key() {
 }
 
 #[test]
+fn backups_use_the_sites_store_unless_they_have_their_own() {
+    let site = "[object_store]\nurl = 's3://lab'\ncredentials_file = '/keys'";
+    let backups = |keys: &str| {
+        parse(&format!("{VALID}{site}\n[backups]\n{keys}"))
+            .unwrap()
+            .backups
+            .unwrap()
+    };
+    assert_eq!(parse(VALID).unwrap().backups, None);
+    assert_eq!(backups("").every, Some(Duration::from_secs(3_600)));
+    assert!(backups("").connection.credentials_file.is_some());
+    assert_eq!(backups("every = 'off'").every, None);
+    let own = backups("url = 's3://vault'");
+    assert_eq!(own.url.bucket(), Some("vault"));
+    assert_eq!(own.connection.credentials_file, None);
+}
+
+#[test]
+fn backup_errors_name_their_key() {
+    for (keys, field) in [
+        ("every = '1h'", "url"),
+        ("credentials_file = '/keys'", "url"),
+        ("url = 's3://vault'\nevery = '0s'", "every"),
+        ("url = 's3://vault'\nkeep = 0", "keep"),
+    ] {
+        let errors = validation_errors(&format!("{VALID}[backups]\n{keys}"));
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert_eq!(errors[0].0, format!("backups.{field}"));
+    }
+}
+
+#[test]
 fn site_credentials_are_reread_in_either_format() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("credentials");

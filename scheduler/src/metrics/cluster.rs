@@ -50,6 +50,7 @@ pub(super) async fn render(
     let encode = move || {
         let registry = &mut registry;
         register_status(registry, &status);
+        register_backups(registry, &status);
         register_masters(registry, &status);
         register_nodes(registry, &nodes);
         register_queues(registry, &queues);
@@ -79,6 +80,20 @@ fn register_status(registry: &mut Registry, status: &StatusView) {
     counter(registry, &table::ROUNDS, rounds);
     float_gauge(registry, &table::ROUND_SECONDS, last_round_us as f64 / 1e6);
     gauge(registry, &table::ALARM, i64::from(!status.alarm.is_empty()));
+}
+
+fn register_backups(registry: &mut Registry, status: &StatusView) {
+    let Some(backups) = &status.backups else {
+        return;
+    };
+    if let Some(last_ms) = backups.last_ms {
+        let age_ms = status.time_ms.saturating_sub(last_ms);
+        float_gauge(registry, &table::BACKUP_AGE_SECONDS, from_milli(age_ms));
+    }
+    let interval_s = from_milli(backups.interval_ms);
+    float_gauge(registry, &table::BACKUP_INTERVAL_SECONDS, interval_s);
+    let is_failing = !backups.error.is_empty();
+    gauge(registry, &table::BACKUP_FAILING, i64::from(is_failing));
 }
 
 fn register_masters(registry: &mut Registry, status: &StatusView) {

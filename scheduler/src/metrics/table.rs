@@ -38,6 +38,9 @@ metrics! {
     ROUNDS = "berth_rounds_total" [] "Scheduling rounds of this leader";
     ROUND_SECONDS = "berth_round_seconds" [] "Duration of the last scheduling round";
     ALARM = "berth_alarm" [] "1 if scheduling has stopped because the cluster state is inconsistent: see `berth status`";
+    BACKUP_AGE_SECONDS = "berth_backup_age_seconds" [] "Age of the newest scheduled backup; absent if the leader has seen none";
+    BACKUP_INTERVAL_SECONDS = "berth_backup_interval_seconds" [] "Configured time between backups; absent without scheduled backups";
+    BACKUP_FAILING = "berth_backup_failing" [] "1 if the last scheduled backup or its retention failed: see `berth status`";
     MASTER_REACHABLE = "berth_master_reachable" [master] "1 if the leader is in contact with this master";
     MASTER_ENTRIES_BEHIND = "berth_master_entries_behind" [master] "Log entries that this master does not have yet";
     NODES = "berth_nodes" [state] "Nodes by state: `ready`, `quarantined`, `draining` or `lost`";

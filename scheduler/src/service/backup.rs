@@ -1,17 +1,19 @@
 //! A backup: the state at one log index and the jobs that had finished by then, as one file.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Seek, Write};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use berth_api::{Request, Response, StatusView};
 use berth_proto::{CHUNK_BYTES, to_status, v1};
 use berth_raft::{Membership, RaftSnapshot, SnapshotMeta};
 use berth_raft_store::{HistoryRecord, HistoryStore, StoreError, VerifyReport};
-use berth_state::codec;
+use berth_state::{codec, query};
 use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -19,7 +21,6 @@ use tonic::Status;
 
 use super::WRONG_RESPONSE;
 use crate::shared::MasterContext;
-use crate::storage::error_chain;
 
 /// Chunks read ahead of a slow reader.
 const READ_AHEAD: usize = 2;
@@ -32,8 +33,39 @@ const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 type ChunkResult = Result<v1::SnapshotChunk, Status>;
 type BackupChunks = mpsc::Receiver<ChunkResult>;
 
+/// The state at one log index, ready to be written with its history.
+pub(crate) struct BackupWriter {
+    snapshot: RaftSnapshot,
+    cluster_id: u64,
+    /// How many jobs had finished by then.
+    finished: u64,
+    history: Weak<dyn HistoryStore>,
+    /// The user and the index chunk of each upload that the unfinished jobs need.
+    pub(crate) uploads: Vec<(String, String)>,
+}
+
 /// Creates a backup, and returns a stream of its chunks. Works only on the leader.
 pub(crate) async fn backup(shared: &MasterContext) -> Result<BackupChunks, ApiError> {
+    let writer = prepare(shared).await?;
+    let index = writer.snapshot.meta.index;
+    // A name that the store cleans up at the next start, should this process end in between.
+    let name = format!("outgoing-{}.unfinished", shared.sessions.next_id());
+    let path = shared.data_dir.join(name);
+    let written = tokio::task::spawn_blocking(move || writer.write_unlinked(&path)).await;
+    let file = written
+        .map_err(|e| backup_failed(&e.to_string()))?
+        .map_err(|e| backup_failed(&format!("{e:#}")))?;
+    let (sender, chunks) = mpsc::channel(READ_AHEAD);
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = stream_file(&file, index, &sender) {
+            let _ = sender.blocking_send(Err(to_status(&backup_failed(&error.to_string()))));
+        }
+    });
+    Ok(chunks)
+}
+
+/// Works only on the leader.
+pub(crate) async fn prepare(shared: &MasterContext) -> Result<BackupWriter, ApiError> {
     let (index, data) = match shared.call(Request::Snapshot).await? {
         Response::Snapshot { index, data } => (index, data),
         Response::Error(error) => return Err(error),
@@ -44,26 +76,13 @@ pub(crate) async fn backup(shared: &MasterContext) -> Result<BackupChunks, ApiEr
         Response::Error(error) => return Err(error),
         _ => return Err(backup_failed(WRONG_RESPONSE)),
     };
-    let Some(history) = shared.history.upgrade() else {
-        return Err(backup_failed("this master is stopping"));
-    };
-
-    // A name that the store cleans up at the next start, should this process end in between.
-    let name = format!("outgoing-{}.unfinished", shared.sessions.next_id());
-    let writer = BackupWriter {
-        path: shared.data_dir.join(name),
-        history,
+    let snapshot = RaftSnapshot {
         meta: snapshot_meta(index, &status),
+        data: data.into(),
     };
-    let (sender, chunks) = mpsc::channel(READ_AHEAD);
-    let written = tokio::task::spawn_blocking(move || writer.write(data.into())).await;
-    let file = written.map_err(|e| backup_failed(&e.to_string()))??;
-    tokio::task::spawn_blocking(move || {
-        if let Err(error) = stream_file(&file, index, &sender) {
-            let _ = sender.blocking_send(Err(to_status(&backup_failed(&error.to_string()))));
-        }
-    });
-    Ok(chunks)
+    let history = shared.history.clone();
+    let writer = tokio::task::spawn_blocking(move || BackupWriter::new(snapshot, history)).await;
+    writer.map_err(|e| backup_failed(&e.to_string()))?
 }
 
 fn backup_failed(message: &str) -> ApiError {
@@ -80,31 +99,40 @@ fn snapshot_meta(index: u64, status: &StatusView) -> SnapshotMeta {
     }
 }
 
-struct BackupWriter {
-    path: PathBuf,
-    history: Arc<dyn HistoryStore>,
-    meta: SnapshotMeta,
-}
-
 impl BackupWriter {
+    fn new(snapshot: RaftSnapshot, history: Weak<dyn HistoryStore>) -> Result<Self, ApiError> {
+        let state =
+            codec::decode_state(&snapshot.data).map_err(|e| backup_failed(&e.to_string()))?;
+        Ok(Self {
+            snapshot,
+            cluster_id: state.cluster_id,
+            finished: state.finished,
+            history,
+            uploads: query::referenced_uploads(&state),
+        })
+    }
+
+    /// Blocks. `path` names `out` in errors.
+    pub(crate) fn write(&self, out: &mut dyn Write, path: &Path) -> anyhow::Result<()> {
+        let history = self.history.upgrade().context("this master is stopping")?;
+        let history = HistoryPrefix::new(history, self.finished)?;
+        let cluster = format!("{:016x}", self.cluster_id);
+        let now_ms = berth_tls::now_ms();
+        berth_raft_store::write_backup(out, path, &cluster, now_ms, &self.snapshot, &history)?;
+        Ok(())
+    }
+
     /// Writes the backup, and returns the file open but already unlinked.
-    fn write(self, data: Bytes) -> Result<File, ApiError> {
-        let state = codec::decode_state(&data).map_err(|e| backup_failed(&e.to_string()))?;
-        let created_ms = berth_tls::now_ms();
-        let history = HistoryPrefix::new(self.history, state.finished)
-            .map_err(|e| backup_failed(&error_chain(&e)))?;
-        let cluster = format!("{:016x}", state.cluster_id);
-        let snapshot = RaftSnapshot {
-            meta: self.meta,
-            data,
-        };
-        let written =
-            berth_raft_store::backup(&self.path, &cluster, created_ms, &snapshot, &history);
-        let opened = written
-            .map_err(|e| backup_failed(&error_chain(&e)))
-            .and_then(|_| File::open(&self.path).map_err(|e| backup_failed(&e.to_string())));
-        let _ = std::fs::remove_file(&self.path);
-        opened
+    fn write_unlinked(&self, path: &Path) -> anyhow::Result<File> {
+        let mut options = File::options();
+        options.read(true).write(true).create_new(true).mode(0o600);
+        let mut file = options
+            .open(path)
+            .with_context(|| format!("cannot create {}", path.display()))?;
+        std::fs::remove_file(path)?;
+        self.write(&mut file, path)?;
+        file.rewind()?;
+        Ok(file)
     }
 }
 

@@ -55,6 +55,7 @@ async fn backup_restores_to_a_new_cluster() {
         config.data_dir = dir.path().join("restored");
         let options = RestoreOptions {
             backup,
+            config: None,
             data_dir: config.data_dir.clone(),
             id: new_id,
             masters: config.masters.clone(),
@@ -88,6 +89,7 @@ fn failed_restore_creates_no_directory() {
     std::fs::write(&backup, b"brthbkp1 but no more").unwrap();
     let options = RestoreOptions {
         backup,
+        config: None,
         data_dir: dir.path().join("m1"),
         id: MasterId(1),
         masters: configs(dir.path(), &free_ports(1)).remove(0).masters,

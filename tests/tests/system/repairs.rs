@@ -1,6 +1,9 @@
-//! Runs the runbooks for a full disk, new addresses and expired certificates. The `quorum-lost` scenario covers a lost
-//! quorum.
+//! Runs the runbooks for a full disk, new addresses, expired certificates and the loss of all masters. The `quorum-lost`
+//! scenario covers a lost quorum.
 
+mod object_store;
+
+use std::path::Path;
 use std::process::Command;
 
 use berth_fake_host::clock::SkewedClock;
@@ -27,12 +30,13 @@ async fn runbooks_repair_cluster_while_job_runs() {
         .attach_to(&mut command)
         .unwrap();
 
-    let mut script = DaemonProcess::start(&mut command, &dir.path().join("output")).unwrap();
+    assert_script_prints(&mut command, dir.path(), "all repaired").await;
+}
+
+async fn assert_script_prints(command: &mut Command, dir: &Path, last_line: &str) {
+    let mut script = DaemonProcess::start(command, &dir.join("output")).unwrap();
     let check = async || script.exit_status().ok_or("still running".to_owned());
     let result = wait::until("the script ends", 5 * TIMEOUT, check).await;
     let output = script.output();
-    assert!(
-        result.is_ok() && output.contains("all repaired"),
-        "{output}"
-    );
+    assert!(result.is_ok() && output.contains(last_line), "{output}");
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_api::{MasterView, StatusView, WhyView};
+use berth_api::{BackupStatus, MasterView, StatusView, WhyView};
 use berth_job::summary::state_name;
 use berth_types::units::approx_duration;
 use berth_types::{ClusterEvent, ExpectedStart, JobView, NodeId, PolicyMode, PolicyView, hostlist};
@@ -32,6 +32,7 @@ pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView)
             "cluster_id": status.cluster_id.to_string(),
             "cluster_version": status.cluster_version,
             "alarm": status.alarm,
+            "backups": status.backups.as_ref().map(backups_json),
             "term": status.term,
             "applied": status.applied,
             "policy": status.policy,
@@ -88,8 +89,35 @@ fn status_fields(status: &StatusView, policy: &PolicyView) -> String {
         ("jobs", jobs),
         ("nodes", nodes),
         ("gpus", gpus),
+        ("backup", backup_text(status)),
         ("time", rfc3339(status.time_ms)),
     ])
+}
+
+fn backups_json(backups: &BackupStatus) -> serde_json::Value {
+    json!({
+        "interval_seconds": backups.interval_ms as f64 / 1000.0,
+        "last_time": backups.last_ms.map(rfc3339),
+        "last_url": backups.last_url,
+        "error": backups.error,
+    })
+}
+
+fn backup_text(status: &StatusView) -> String {
+    let Some(backups) = &status.backups else {
+        return String::new();
+    };
+    let last = match backups.last_ms {
+        Some(last_ms) => {
+            let age = approx_duration(status.time_ms.saturating_sub(last_ms));
+            format!("{age} ago, at {}", backups.last_url)
+        }
+        None => "none seen".to_owned(),
+    };
+    if backups.error.is_empty() {
+        return last;
+    }
+    format!("{last}; failing: {}", backups.error)
 }
 
 fn full_disk_text(masters: &[MasterView]) -> String {

@@ -56,30 +56,41 @@ pub(crate) async fn backup(
     Ok(0)
 }
 
-/// Runs `berth restore FILE` by delegating to the master's binary, which alone knows the layout of its files.
+/// Runs `berth restore` by delegating to the master's binary, which alone knows the layout of its files.
 pub(crate) fn restore(args: &RestoreArgs) -> CliResult {
-    if args.file.is_dir() {
-        let message = format!("{} is a directory, not a backup", args.file.display());
-        let hint = "`berth backup FILE --data-dir DIR` makes one from a master's data directory";
-        return Err(CliError::usage(message, hint));
-    }
-    if !args.file.is_file() {
-        return Err(CliError::file(&args.file, ErrorKind::NotFound.into()));
+    if let Some(backup) = &args.backup
+        && !backup.to_string_lossy().contains("://")
+        && !backup.is_file()
+        && !backup.is_dir()
+    {
+        return Err(CliError::file(backup, ErrorKind::NotFound.into()));
     }
 
     let program = find_binary(SCHEDULER)?;
     let mut command = Command::new(&program);
-    command.arg("restore").arg("--backup").arg(&args.file);
-    command.arg("--data-dir").arg(&args.data_dir);
-    command.arg("--id").arg(args.id.to_string());
+    command.arg("restore");
+    for (flag, path) in [
+        ("--backup", &args.backup),
+        ("--config", &args.config),
+        ("--data-dir", &args.data_dir),
+    ] {
+        if let Some(path) = path {
+            command.arg(flag).arg(path);
+        }
+    }
+    if let Some(id) = args.id {
+        command.arg(format!("--id={id}"));
+    }
     if let Some(ids) = args.bump {
         command.arg(format!("--bump={ids}"));
     }
     for master in &args.master {
         command.arg("--master").arg(master);
     }
-    if let Some(address) = &args.address {
-        command.args(["--master", &format!("{}={address}", args.id)]);
+    if let Some(address) = &args.address
+        && let Some(id) = args.id
+    {
+        command.args(["--master", &format!("{id}={address}")]);
     }
 
     // This process stays only to show a spinner, so without a terminal the master's binary replaces it.

@@ -40,6 +40,18 @@ pub struct NodeCounts {
     pub lost: u32,
 }
 
+/// What the leader has seen of the scheduled backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    pub interval_ms: u64,
+    /// When the newest backup was made; `None` if this leader has seen none.
+    pub last_ms: Option<u64>,
+    /// Empty if this leader has seen no backup.
+    pub last_url: String,
+    /// Why the last try failed; empty if it did not.
+    pub error: String,
+}
+
 /// A summary of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StatusView {
@@ -64,4 +76,7 @@ pub struct StatusView {
     pub time_ms: u64,
     /// A broken invariant that stopped scheduling; empty if all is well.
     pub alarm: String,
+    /// `None` without scheduled backups, and until a new leader has asked their store.
+    #[serde(default)]
+    pub backups: Option<BackupStatus>,
 }

@@ -37,6 +37,7 @@ impl Leader<'_> {
             rounds: (self.rounds.count, last_round_us),
             time_ms: self.now_ms.max(self.state.time_ms),
             alarm: self.alarm_text(),
+            backups: self.backups.cloned(),
         }
     }
 
