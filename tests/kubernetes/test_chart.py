@@ -40,6 +40,7 @@ LABELS = {"berth/schedule": "all"}
 GOOD = {
     "defaults": {},
     "one master alone": {"masters": {"replicas": 1}, "bridge": {"enabled": False}, "gateway": {"enabled": False}},
+    "restore": {"masters": {"storeSecret": "keys", "restoreFrom": "s3://lab/backups/a/1.backup"}},
     "bridge alone": OUTSIDE,
     "all but masters": {"external": {"masters": ["a.example:7600", "[fd00::1]:7600"]}, "page": PAGE},
     "everything": {
@@ -78,6 +79,7 @@ BAD = [
     ({"masters": {"service": {"type": "LoadBalancer"}}}, "name one for each master"),
     ({"masters": {"joined": {"2": 3}}}, "the same id"),
     ({"masters": {"joined": {"4": 4}}}, "no pod 4"),
+    ({"masters": {"restoreFrom": "s3://lab"}}, "masters.restoreFrom"),
     ({"masters": {"storage": {"size": "30GB"}}}, "storage.size"),
     ({"external": {"masters": ["a.example"]}}, "external.masters"),
     ({"image": {"repository": "registry.example/berth:1"}}, "image.repository"),

@@ -34,6 +34,11 @@ masters:
   policy: learned
   # More lines of scheduler.toml, such as: train_at = "02:30", or train_objective = "slowdown"
   config: ""
+  # A Secret with the files that [object_store] and [backups] name in `config`. Only masters mount it, so its key
+  # `credentials` is: credentials_file = "/etc/berth-store/credentials"
+  storeSecret: ""
+  # After all volumes were lost: the URL of the backup that masters with an empty volume restore. Unset it once they run.
+  restoreFrom: ""
   storage:
     size: 30Gi  # uploads take up to 20 GiB
     className: ""

@@ -1,6 +1,18 @@
 {{- define "berth.master" -}}
 container:
+  {{- with .Values.masters.restoreFrom }}
+  command:
+    - sh
+    - -ec
+    - |
+      set -- "$1" /var/lib/berth/master-*[0-9]
+      [ -d "$2" ] || berth-scheduler restore --config "$0" --backup "$1"
+      exec berth-scheduler --config "$0"
+    - /etc/berth/$(POD_NAME).toml
+    - {{ quote . }}
+  {{- else }}
   command: [berth-scheduler, --config, /etc/berth/$(POD_NAME).toml]
+  {{- end }}
   ports: [{name: berth, containerPort: 7600}]
   # It passes while this master has a leader, so an upgrade or a drain takes the next one only then.
   readinessProbe:
@@ -10,8 +22,14 @@ container:
 mounts:
   - {name: data, mountPath: /var/lib/berth}
   - {name: config, mountPath: /etc/berth, readOnly: true}
+  {{- if .Values.masters.storeSecret }}
+  - {name: store, mountPath: /etc/berth-store, readOnly: true}
+  {{- end }}
 volumes:
   - {name: config, configMap: {name: {{ include "berth.name" . }}-master}}
+  {{- with .Values.masters.storeSecret }}
+  - {name: store, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+  {{- end }}
 {{- end }}
 
 {{- if not .Values.external.masters }}
