@@ -17,7 +17,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use berth_api::BackupStatus;
 use berth_object_store::{Cancellation, Store};
 use berth_proto::chunk::parse_index;
@@ -154,8 +154,7 @@ impl BackupTask<'_> {
         while self.shared.cluster_id() == 0 {
             tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
-        let state = self.shared.current_state().await;
-        let state = state.context("this master is stopping")?;
+        let state = self.shared.current_state().await?;
         let name = series_name(&state);
         let credentials = self
             .config
