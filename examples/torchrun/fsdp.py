@@ -1,5 +1,6 @@
 """FSDP2 with a distributed checkpoint: any number of ranks goes on from what another number has saved."""
 
+import hashlib
 import os
 import time
 from pathlib import Path
@@ -46,4 +47,8 @@ for step in range(first + 1, STEPS + 1):
         weights, moments = get_state_dict(model, optimizer)
         dcp.save({"model": weights, "optimizer": moments, "step": step}, checkpoint_id=f"out/step-{step:06}")
 print(f"rank {dist.get_rank()} ends at step {STEPS}", flush=True)
+# With the same number of ranks, restarts change no bit of the result.
+values = [parameter.full_tensor().tolist() for parameter in model.parameters()]
+if dist.get_rank() == 0:
+    print(f"weights {hashlib.sha256(repr(values).encode()).hexdigest()[:16]}", flush=True)
 dist.destroy_process_group()

@@ -45,6 +45,9 @@ class Saved:
     reason: str = ""
     #: The program saves on request, but has made this one unasked.
     trains_on: bool = False
+    #: Its number among so many shards; 0 of 1 if it is whole.
+    shard: int = 0
+    shards: int = 1
     _answered: threading.Event = field(default_factory=threading.Event, repr=False)
 
     def __bool__(self) -> bool:
@@ -54,6 +57,8 @@ class Saved:
         """Its report to the agent."""
         files = [file.to_json() for file in self.files]
         report = {"type": "checkpoint", "step": self.step, "path": str(self.path), "files": files, "seconds": self.seconds}
+        if self.shards > 1:
+            report.update(shard=self.shard, shards=self.shards)
         return {**report, "trains_on": self.trains_on}
 
     def wait(self, seconds: float | None = None) -> bool:

@@ -43,7 +43,7 @@ class Complete:
     beside: tuple[Path, ...] = ()
 
 
-def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
+def check(found: Found, pattern: Pattern, processes: int = 1, *, has_all_shards: bool = True) -> Complete:
     """Raises `Incomplete`, or `OSError` if files cannot be read. So many `processes` train together."""
     if not any(stamp.size for stamp in found.files.values()):
         raise Incomplete("it is empty")
@@ -59,7 +59,8 @@ def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
     proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
     if found.is_file:
         return _with_pointer(found, Complete() if any(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS))
-    _check_shards(found, processes)
+    if has_all_shards:
+        check_shards(found, processes, "all ranks have to write into one shared directory, unless checkpoints go to object storage")
     complete = _check_directory(found, processes)
     return complete if complete.beside else _with_pointer(found, replace(complete, beside=_best_beside(found)))
 
@@ -73,6 +74,12 @@ def _with_pointer(found: Found, complete: Complete) -> Complete:
                 return replace(complete, beside=(*complete.beside, pointer))
             return replace(complete, quiet_seconds=QUIET_SECONDS)
     return complete
+
+
+def pointers_to(path: Path) -> list[Path]:
+    """The files beside a checkpoint that name it as the newest."""
+    files = [file for name in _POINTERS if (file := path.parent / name) != path and file.is_file()]
+    return [file for file in files if file.stat().st_size < MAX_POINTER_BYTES and _points_at(file, path)]
 
 
 def _points_at(pointer: Path, path: Path) -> bool:
@@ -132,8 +139,17 @@ def _check_last(marker: Path, before: list[Path], found: Found) -> None:
             raise Incomplete(f"{file.name} is newer than {marker.name}")
 
 
-def _check_shards(found: Found, processes: int) -> None:
-    hint = "all ranks have to write into one shared directory"
+def check_files(found: Found) -> bool:
+    """For files whose marker is on another node. Raises `Incomplete`; false if one could be cut off unnoticed."""
+    for file in found.files:
+        if _TEMPORARY.search(file.name):
+            raise Incomplete(f"{file.name} is a temporary name")
+    proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
+    return all(proven)
+
+
+def check_shards(found: Found, processes: int, hint: str) -> None:
+    """Raises `Incomplete` unless it has the shards of all ranks. These are not read, so they may be on other nodes."""
     shards = found.named("*.distcp")
     for directory in {shard.parent for shard in shards}:
         metadata = directory / ".metadata"

@@ -15,6 +15,8 @@ from typing import NamedTuple
 #: `checkpoint.watch` and `checkpoint.complete`, as agent and supervisor tell them to a task's programs.
 WATCH = "BERTH_CHECKPOINT_WATCH"
 COMPLETE = "BERTH_CHECKPOINT_COMPLETE"
+#: 1 if the agents take shards from nodes that share no directory.
+NODE_SHARDS = "BERTH_CHECKPOINT_NODE_SHARDS"
 #: The supervisor's working directory, which a program may leave.
 ORIGIN = "BERTH_CHECKPOINT_ORIGIN"
 #: Step of the checkpoint that was put back, and where it lies.

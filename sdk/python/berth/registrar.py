@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from . import formats, snapshot
 from .checkpoint import Saved
@@ -15,6 +16,13 @@ from .ownership import Ownership, Writer, open_for_writing
 from .pattern import Found, Pattern, numbers
 from .resume import file_time_ns
 
+if TYPE_CHECKING:
+    from .gather import Gatherer
+
+#: Shortest and longest pause between two looks at the disk.
+LOOK_SECONDS = (0.25, 10.0)
+#: Between these, a pause is so many times as long as a look took: shared file systems are slow.
+PAUSE_PER_LOOK = 20
 #: After so long without a change, the log says why a checkpoint is not registered.
 COMPLAIN_SECONDS = 60.0
 #: Pause after a copy has failed: a full disk is not filled again at once.
@@ -62,6 +70,8 @@ class Registrar:
         self._trained = trained
         #: The step of the training at a time, if it is known.
         self.step_at: Callable[[int], int | None] = lambda _: None
+        #: Set if other nodes may have some of the files.
+        self.gatherer: Gatherer | None = None
         self._looked_ns = 0
         #: When the checkpoint that `take` has returned last was written.
         self.taken_ns = 0
@@ -76,7 +86,7 @@ class Registrar:
         # The job's newest checkpoint of each series, such as `last.pt` and `best.pt`, the newest last.
         self._series = {self._shape(path): path for path in reversed(resumed)}
         self._left_out: set[str] = set()
-        self._has_looked = False
+        self._has_looked = self._gathers = False
         self._done: dict[Path, Found] = {}
         self._pending: dict[Path, _Pending] = {}
 
@@ -99,6 +109,8 @@ class Registrar:
                 self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now, written_ns)
         self._written.intersection_update(there)
         self._set_apart(list(there.values()))
+        if self.gatherer is not None:
+            self.gatherer.look(list(there.values()))
 
     def _find_foreign(self, ownership: Ownership, changed: list[Found], now: float) -> None:
         ownership.refresh()
@@ -156,8 +168,17 @@ class Registrar:
         """True if something has been written that is not registered yet."""
         return bool(self._pending)
 
-    def take(self, now: float, step: int | None = None, processes: int = 1, ended_well: bool | None = None) -> Saved | None:
+    @property
+    def is_behind(self) -> bool:
+        """True if `take` has not taken the newest that was written."""
+        return any(path not in self._done for path in self._pending)
+
+    def take(
+        self, now: float, step: int | None = None, processes: int = 1, ended_well: bool | None = None, *, may_retry: bool = False
+    ) -> Saved | None:
         """The checkpoint to report, if there is one. The training is at `step`; `ended_well` is none while it runs."""
+        # Decided once, since other nodes announce themselves at any time.
+        self._gathers = self.gatherer is not None and self.gatherer.is_needed
         newest_first = list(self._pending.values())
         for index, pending in enumerate(newest_first):
             try:
@@ -165,7 +186,8 @@ class Registrar:
                 others = self._of_other_series(pending.found, now, processes, ended_well) if parts else None
                 if others is not None:
                     own = formats.step_of(pending.found, self.step_at(pending.written_ns), pending.found.path not in self._apart)
-                    saved = self._copy([*parts, *others], step if own is None else own, now - pending.first_seen)
+                    shards = self.gatherer.gather([*parts, *others], processes, ended_well) if self.gatherer and self._gathers else None
+                    saved = self._copy([*parts, *others], step if own is None else own, now - pending.first_seen, shards)
                     self._series = {self._shape(part.path): part.path for part in [*reversed(others), parts[0]]}
                     self._done.update((older.found.path, older.found) for older in newest_first[index:])
                     self._done.update((other.path, other) for other in others)
@@ -173,7 +195,7 @@ class Registrar:
                     self.taken_ns = pending.written_ns
                     return saved
             except (formats.Incomplete, FileNotFoundError) as lack:
-                if ended_well is not None or now - pending.changed >= COMPLAIN_SECONDS:
+                if (ended_well is not None and not may_retry) or now - pending.changed >= COMPLAIN_SECONDS:
                     _complain(pending, lack)
             except OSError as error:
                 pending.retry_at = now + RETRY_SECONDS
@@ -187,7 +209,7 @@ class Registrar:
 
     def _ready(self, pending: _Pending, now: float, processes: int, ended_well: bool | None) -> list[Found]:
         """The checkpoint and the files beside it; nothing if it is too early."""
-        complete = formats.check(pending.found, self._pattern, processes)
+        complete = formats.check(pending.found, self._pattern, processes, has_all_shards=not self._gathers)
         beside = [Found.at(path) for path in complete.beside]
         if ended_well is None and now < max(pending.changed + complete.quiet_seconds, pending.retry_at):
             return []
@@ -200,6 +222,8 @@ class Registrar:
     def _of_other_series(self, own: Found, now: float, processes: int, ended_well: bool | None) -> list[Found] | None:
         """The newest checkpoint of each other series, since the program may go on from any. None if it is too early."""
         newest = {shape: self._done[path] for shape, path in reversed(self._series.items()) if path in self._done}
+        if self.gatherer is not None and self._gathers:
+            newest = {shape: found for shape, found in newest.items() if not self.gatherer.is_outdated(found)}
         seen = {self._shape(own.path)}
         for pending in self._pending.values():
             shape = self._shape(pending.found.path)
@@ -222,7 +246,7 @@ class Registrar:
                 snapshot.say(f"{found.path} is not kept: a checkpoint has at most {MAX_SERIES} names; watch their directory instead")
         return others[: MAX_SERIES - 1]
 
-    def _copy(self, parts: list[Found], trained: int | None, writing_seconds: float) -> Saved | None:
+    def _copy(self, parts: list[Found], trained: int | None, writing_seconds: float, shards: snapshot.OtherShards | None) -> Saved | None:
         began = time.monotonic()
         self._trained = max(trained or 0, self._trained)
         # The agent passes over a step that is not above the last one.
@@ -231,12 +255,23 @@ class Registrar:
             self._step = step
             return None
         directory = self._directory / f"watched-{step}"
-        files = snapshot.take(parts, self._pattern.base, step, directory, self._trained, self._ownership.jobs if self._ownership else ())
+        jobs = self._ownership.jobs if self._ownership else ()
+
+        def copy_own() -> Saved:
+            return Saved(step, directory, files=snapshot.take(parts, self._pattern.base, step, directory, self._trained, jobs, shards))
+
+        saved = self.gatherer.copy(step, shards, copy_own) if self.gatherer and shards else copy_own()
         if self._ownership is not None:
             for part in parts:
                 self._ownership.seal(part)
         self._step = step
-        return Saved(step, directory, writing_seconds + time.monotonic() - began, files)
+        saved.seconds = writing_seconds + time.monotonic() - began
+        return saved
+
+
+def pause_after(began: float) -> float:
+    """The pause after a look at the disk that began at this time."""
+    return min(max((time.monotonic() - began) * PAUSE_PER_LOOK, LOOK_SECONDS[0]), LOOK_SECONDS[1])
 
 
 def drop_if_refused(saved: Saved) -> None:

@@ -16,8 +16,10 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import TextIO
 
 from . import formats, journal
 from .checkpoint import CheckpointFile, write
@@ -44,8 +46,26 @@ def say(text: str) -> None:
         os.write(2, f"berth: {text}\n".encode("utf-8", "backslashreplace"))
 
 
+@dataclass(frozen=True)
+class OtherShards:
+    """What other nodes add to a checkpoint. Paths are relative to the pattern's base."""
+
+    parts: list[str]
+    modified_ns: dict[str, int]
+    #: Files on this node that are left out, since they are of an earlier save.
+    outdated: set[str]
+    #: For each kind of file that several nodes write: how many a save has, by the size of the job.
+    counts: dict[str, dict[str, int]]
+
+
 def take(
-    parts: list[Found], base: Path, step: int, directory: Path, trained: int | None = None, jobs: Sequence[str] = ()
+    parts: list[Found],
+    base: Path,
+    step: int,
+    directory: Path,
+    trained: int | None = None,
+    jobs: Sequence[str] = (),
+    others: OtherShards | None = None,
 ) -> list[CheckpointFile]:
     """Copies a checkpoint and the files beside it. Raises `Incomplete` if they change meanwhile."""
     times = {str(file.relative_to(base)): stamp.modified_ns for part in parts for file, stamp in part.files.items()}
@@ -57,13 +77,23 @@ def take(
     index = {"step": step, "parts": names, "modified_ns": times, "links": links, "modes": modes, "jobs": list(jobs)}
     if trained is not None:
         index["trained"] = trained
+    if others is not None:
+        times = {name: ns for name, ns in times.items() if name not in others.outdated}
+        kept = [name for name in names if any(Path(file).is_relative_to(name) for file in times)]
+        index.update(parts=list(dict.fromkeys(kept + others.parts)), modified_ns={**times, **others.modified_ns}, counts=others.counts)
+    return copy_files(parts, base, directory, times, json.dumps(index))
+
+
+def copy_files(parts: list[Found], base: Path, directory: Path, names: Iterable[str], index: str = "") -> list[CheckpointFile]:
+    """Copies these files of `parts`. Of several shards, only the first has an index."""
 
     def copy(into: Path) -> None:
-        for name in times:
+        for name in names:
             _copy(base / name, into / FILES / name)
         if any(Found.at(part.path) != part for part in parts):
             raise formats.Incomplete("it changes faster than it can be copied")
-        (into / INDEX).write_text(json.dumps(index))
+        if index:
+            (into / INDEX).write_text(index)
 
     temporary = directory.with_suffix(".tmp")
     try:
@@ -95,6 +125,8 @@ class Snapshot:
         self._pattern = pattern
         #: The job that registered it, and those that it continued.
         self.jobs: list[str] = index.get("jobs", [])
+        #: As in `OtherShards`; empty unless its files come from several nodes.
+        self.counts: dict[str, dict[str, int]] = index.get("counts", {})
         #: Tells a restore whose files are in its way. None where no other job can write.
         self.ownership: Ownership | None = None
 
@@ -129,18 +161,18 @@ class Snapshot:
         Of the tasks that share a directory only the first does it: a late one would take away what the others are writing.
         """
         aside = _aside(self._pattern)
-        name = hashlib.sha256(os.fsencode(f"{self._pattern.base.name}/{self._pattern.rest}")).hexdigest()[:16]
+        # Of a newer one, this node has only its own share.
+        newer_stays = newer_stays and not self.counts and not _partial_mark(self._pattern).exists()
         stamp = f"{attempt} {hashlib.sha256(self._index).hexdigest()}"
-        with (aside / f"{name}.lock").open("a+") as lock:
-            # Some shared file systems have no locks.
-            with contextlib.suppress(OSError):
-                fcntl.flock(lock, fcntl.LOCK_EX)
+        with _locked(self._pattern) as lock:
             lock.seek(0)
             # Jobs that share the directory restart independently.
             stamps = lock.read().splitlines()
             if stamp not in stamps:
                 self._put_parts(aside, newer_stays)
-                self._clear_successors(aside, newer_stays)
+                newest = {self._pattern.shape(part): part for part in reversed(self._parts if self.counts else self._parts[:1])}
+                for part in newest.values():
+                    self._clear_successors(part, aside, newer_stays)
                 lock.truncate(0)
                 lock.write("\n".join([*stamps[-MAX_STAMPS:], stamp]))
 
@@ -170,6 +202,13 @@ class Snapshot:
     def _is_replaced(self, found: Found) -> bool:
         return not self.has(found) and self._judge(found).is_foreign
 
+    def _is_own_share(self, part: Path) -> bool:
+        """True for a directory that has some of the checkpoint's files, unchanged, and nothing else."""
+        if not self.counts or not part.is_dir() or any(path.is_symlink() for path in (part, *part.rglob("*"))):
+            return False
+        files = Found.at(part).files.items()
+        return all(file in self._times and stamp == (self._times[file], self.source(file).stat().st_size) for file, stamp in files)
+
     def source(self, file: Path) -> Path:
         """Where Berth's own copy of a file or part lies."""
         return self._files / file.relative_to(self._pattern.base)
@@ -186,7 +225,10 @@ class Snapshot:
                 copy = scratch / file.relative_to(part.parent)
                 _copy(self.source(file), copy)
                 os.utime(copy, ns=(ns, ns))
-            if os.path.lexists(part):
+            if self._is_own_share(part):
+                # Setting it aside would cost its space again with every restart.
+                part.rename(Path(scratch, f"{part.name}.same"))
+            elif os.path.lexists(part):
                 _set_aside(part, aside, why)
             part.parent.mkdir(parents=True, exist_ok=True)
             if self.ownership is not None:
@@ -198,9 +240,8 @@ class Snapshot:
             self.ownership.seal(Found.at(part))
         say(f"{part} is put back from the checkpoint of step {self.step}")
 
-    def _clear_successors(self, aside: Path, newer_stays: bool) -> None:
+    def _clear_successors(self, own: Path, aside: Path, newer_stays: bool) -> None:
         """Programs take the checkpoint with the highest number, and would fail on it in every attempt."""
-        own = self._parts[0]
         kin = [found for found in self._pattern.find() if found.path.parent == own.parent and found.path not in self._parts]
         kin = [found for found in kin if self._pattern.shape(found.path) == self._pattern.shape(own)]
         # Another job may be writing its own at this moment.
@@ -218,15 +259,56 @@ class Snapshot:
             return False
 
 
+def mark_partial(pattern: Pattern, since_ns: int) -> None:
+    """Notes for later attempts that this node has only a share of the checkpoints from this time on."""
+    _aside(pattern)
+    with contextlib.suppress(FileExistsError), _partial_mark(pattern).open("x") as mark:
+        mark.write(f"{os.environ['BERTH_ATTEMPT']} {since_ns}")
+
+
+def clear_partial(pattern: Pattern, ownership: Ownership | None) -> None:
+    """For an attempt without a checkpoint. The program would find this node's share of a lost one, and fail on it every time."""
+    if not pattern.base.is_dir() or not os.path.exists(mark := _partial_mark(pattern)):
+        return
+    # Another task of this node may have been first.
+    with _locked(pattern), contextlib.suppress(FileNotFoundError, ValueError):
+        attempt, since_ns = mark.read_text().split()
+        if attempt == os.environ["BERTH_ATTEMPT"]:
+            return
+        for found in pattern.find():
+            if found.modified_ns >= int(since_ns) and not (ownership and ownership.judge(found).jobs):
+                for path in (*formats.pointers_to(found.path), found.path):
+                    _set_aside(path, mark.parent, "is of a checkpoint whose files on other nodes are lost")
+        mark.unlink()
+
+
+def _partial_mark(pattern: Pattern) -> Path:
+    return _aside_path(pattern) / f"{journal.job_key()}.partial"
+
+
+@contextlib.contextmanager
+def _locked(pattern: Pattern) -> Iterator[TextIO]:
+    name = hashlib.sha256(os.fsencode(f"{pattern.base.name}/{pattern.rest}")).hexdigest()[:16]
+    with (_aside(pattern) / f"{name}.lock").open("a+") as lock:
+        # Some shared file systems have no locks.
+        with contextlib.suppress(OSError):
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield lock
+
+
 def _aside(pattern: Pattern) -> Path:
-    """On the disk of the checkpoints, but not among them: Accelerate takes every name there for one."""
-    base = pattern.base
-    base.mkdir(parents=True, exist_ok=True)
-    above = base.parent.stat()
-    is_own = above.st_uid == os.getuid() and os.access(base.parent, os.W_OK) and above.st_dev == base.stat().st_dev
-    aside = (base.parent if is_own and base != pattern.origin else base) / ASIDE
+    pattern.base.mkdir(parents=True, exist_ok=True)
+    aside = _aside_path(pattern)
     aside.mkdir(stat.S_IRWXU, exist_ok=True)
     return aside
+
+
+def _aside_path(pattern: Pattern) -> Path:
+    """On the disk of the checkpoints, but not among them: Accelerate takes every name there for one."""
+    base = pattern.base
+    above = base.parent.stat()
+    is_own = above.st_uid == os.getuid() and os.access(base.parent, os.W_OK) and above.st_dev == base.stat().st_dev
+    return (base.parent if is_own and base != pattern.origin else base) / ASIDE
 
 
 def _set_aside(path: Path, aside: Path, why: str) -> None:

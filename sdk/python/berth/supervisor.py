@@ -1,7 +1,7 @@
 """Runs the command of a job with `checkpoint.watch`, inside the task and as its user.
 
 Every task first puts the job's checkpoint back, and then stays as the command's parent. The task with the first rank registers
-new checkpoints.
+new checkpoints. Where these lie on the disks of several nodes, the first task of each other node adds its shard.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from .checkpoint import Saved
 from .journal import is_private
@@ -29,6 +29,7 @@ from .pattern import (
     ANSWER,
     COMPLETE,
     COUNTING_SOCKET,
+    NODE_SHARDS,
     ORIGIN,
     RESUME_PATH,
     RESUME_STEP,
@@ -41,16 +42,15 @@ from .pattern import (
     Pattern,
     named_step,
 )
-from .registrar import Registrar, drop_if_refused
+from .registrar import LOOK_SECONDS, Registrar, drop_if_refused, pause_after
 from .relay import Relay
 from .resume import Resumption, steps_until
-from .snapshot import Snapshot, say
+from .snapshot import Snapshot, clear_partial, say
 from .task import ACK_SECONDS, CLOSE_SECONDS
 
-#: Shortest and longest pause between two looks at the disk.
-LOOK_SECONDS = (0.25, 10.0)
-#: Between these, a pause is so many times as long as a look took: shared file systems are slow.
-PAUSE_PER_LOOK = 20
+if TYPE_CHECKING:
+    from .shards import ShardWriter
+
 #: Longest path of a Unix socket.
 MAX_SOCKET_BYTES = 107
 #: Exit codes of a program that chose to end; 75 asks for another attempt.
@@ -97,6 +97,8 @@ def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, owners
         if snapshot:
             snapshot.ownership = ownership
             _put_back(snapshot, pattern)
+        elif not os.environ.get("BERTH_RESUME_FROM"):
+            clear_partial(pattern, ownership)
         if snapshot and command and "BERTH_ALLOCATION" in os.environ:
             _put_back_elsewhere()
     except (OSError, subprocess.CalledProcessError) as error:
@@ -119,13 +121,35 @@ def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, owners
         os.environ[RESUME_STEP] = str(trained if named is None else named)
     try:
         registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained, ownership)
+        writer = _join_nodes(pattern, snapshot, ownership, registrar)
         # A program may choose another of a series. What else matches, such as pretrained weights, is no work of this job.
         series = {pattern.shape(part) for part in parts}
         places = [found for found in pattern.find() if pattern.shape(found.path) in series] if snapshot else []
-        return _supervise(command, registrar, Resumption(step, [file for found in places + copies for file in found.files], trained))
+        resumption = Resumption(step, [file for found in places + copies for file in found.files], trained)
+        return _supervise(command, registrar, resumption, writer)
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")
         return 127 if isinstance(error, FileNotFoundError) else 126
+
+
+def _join_nodes(pattern: Pattern, snapshot: Snapshot | None, ownership: Ownership | None, registrar: Registrar) -> ShardWriter | None:
+    """Prepares for checkpoints on several nodes' disks. Returns a writer in the first task of each node but that of rank 0."""
+    if os.environ.get(NODE_SHARDS) != "1" or os.environ.get("GROUP_WORLD_SIZE", "1") == "1":
+        return None
+    # Other jobs start sooner without these.
+    from .gather import Gatherer
+    from .shards import ShardWriter
+
+    try:
+        # An elastic torchrun may make any task the first, which then must not take restored files for new ones.
+        registrar.gatherer = Gatherer(pattern, ownership, snapshot.counts if snapshot else {})
+        if os.environ["RANK"] == "0":
+            registrar.gatherer.roster.listen()
+        elif os.environ["LOCAL_RANK"] == "0":
+            return ShardWriter(pattern, ownership)
+    except (OSError, KeyError) as error:
+        say(f"checkpoint.watch: the files of several nodes cannot be combined: {error!r}")
+    return None
 
 
 def _check_sharing(pattern: Pattern, ownership: Ownership) -> None:
@@ -176,7 +200,7 @@ def _put_back_elsewhere() -> None:
         list(pool.map(on, hosts))
 
 
-def _supervise(command: list[str], registrar: Registrar, resumption: Resumption) -> int:
+def _supervise(command: list[str], registrar: Registrar, resumption: Resumption, writer: ShardWriter | None) -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
     task_dir = Path(os.environ["BERTH_TASK_DIR"])
     fits = len(os.fsencode(task_dir / "12345678/s")) <= MAX_SOCKET_BYTES
@@ -192,14 +216,23 @@ def _supervise(command: list[str], registrar: Registrar, resumption: Resumption)
         _adopt_orphans()
         child = _spawn(command, environ)
         threading.Thread(target=_warn_of_lost_hooks, args=(relay,), daemon=True).start()
-        with ThreadPoolExecutor(1) as pool:
+        with ThreadPoolExecutor(2) as pool:
             end = pool.submit(_wait, child, relay)
+            if writer is not None:
+                pool.submit(_write_shards, writer, relay, end)
             try:
                 _register(registrar, relay, end, task_dir)
             except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
                 say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
         relay.close(CLOSE_SECONDS)
         return end.result().code
+
+
+def _write_shards(writer: ShardWriter, relay: Relay, end: Future[_End]) -> None:
+    try:
+        writer.serve(relay.report, lambda: end.result().is_well if end.done() else None)
+    except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
+        say(f"checkpoint.watch: no more shards of this node are registered: {error!r}")
 
 
 def _adopt_orphans() -> None:
@@ -256,9 +289,13 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
     pause, ended_well, is_anew = LOOK_SECONDS[0], None, False
     # With several workers and no step seen here, the training may run on the others alone.
     is_alone = os.environ.get("BERTH_TASKS", "1") == "1"
-    while ended_well is None:
-        if ended.wait(pause):
-            ended_well = end.result().is_well
+    gatherer, ended_at, waits_for_nodes = registrar.gatherer, 0.0, False
+    while ended_well is None or waits_for_nodes:
+        if waits_for_nodes:
+            waits_for_nodes = False
+            time.sleep(pause)
+        elif ended.wait(pause):
+            ended_well, ended_at = end.result().is_well, time.monotonic()
         if not relay.is_first:
             continue
         now = time.monotonic()
@@ -268,7 +305,7 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
             say(f"checkpoint.watch: {error}")
             pause = LOOK_SECONDS[1]
             continue
-        pause = min(max((time.monotonic() - now) * PAUSE_PER_LOOK, LOOK_SECONDS[0]), LOOK_SECONDS[1])
+        pause = pause_after(now)
         if is_alone and (registrar.has_new or ended_well and end.result().code == 0):
             relay.settle()
         if relay.resumption.is_fresh and not is_anew:
@@ -278,11 +315,19 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
             drop_if_refused(reported)
             reported = None
         if (reported is None or ended_well is not None) and not (task_dir / SAVING).exists():
-            saved = registrar.take(now, _saved_step(task_dir, relay.resumption) or relay.step, relay.processes, ended_well)
+            may_retry = gatherer is not None and ended_well is not None and gatherer.may_complete(ended_at, ended_well)
+            step = _saved_step(task_dir, relay.resumption) or relay.step
+            saved = registrar.take(now, step, relay.processes, ended_well, may_retry=may_retry)
+            waits_for_nodes = may_retry and registrar.is_behind
             if saved is not None:
                 saved.trains_on = _trains_on(task_dir, registrar.taken_ns)
-                relay.report(saved)
+                if gatherer is not None and saved.shards > 1:
+                    gatherer.report(saved)
+                if saved.accepted is None:
+                    relay.report(saved)
                 reported = saved
+    if gatherer is not None:
+        gatherer.close()
     if ended_well and relay.is_first:
         registrar.complain_if_nothing_matched()
     if reported is not None:
