@@ -8,6 +8,7 @@ import functools
 import math
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,7 @@ class Reporter:
         self._last = -math.inf
         self._paused = False
         self._framework = False
+        self._counts = True
 
     @functools.cached_property
     def _task(self) -> tasks.Task | None:
@@ -62,7 +64,7 @@ class Reporter:
 
     def stepped(self, optimizer: object, _args: object, _kwargs: object) -> None:
         """An optimizer has done a step. One of each makes a step of the training, so one counts until another goes on without it."""
-        if self._framework:
+        if self._framework or not self._counts:
             return
         own = id(optimizer)
         steps = self._others[own] = self._others.get(own, 0) + 1
@@ -72,6 +74,15 @@ class Reporter:
             if self._times is not None:
                 self._times.note(self.steps)
             self._note(self.steps, None)
+
+    @contextlib.contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """Steps of optimizers inside are no training."""
+        self._counts = False
+        try:
+            yield
+        finally:
+            self._counts = True
 
     def told(self, step: int, loss: object) -> None:
         """A framework says at which step of the whole training it is. The loss is a number, a tensor or none."""

@@ -45,6 +45,13 @@ def _stepped(optimizer: object, args: object, kwargs: object) -> None:
     _reporter.stepped(optimizer, args, kwargs)
 
 
+def hook_state_dict(module: ModuleType) -> None:
+    """`get_state_dict` fills a new optimizer by an empty step. That precedes the load, and would look like a start from scratch."""
+    fill = getattr(module, "_init_optim_state", None)
+    if fill is not None:
+        vars(module)["_init_optim_state"] = _reporter.uncounted()(fill)
+
+
 def hook_transformers(trainer: ModuleType) -> None:
     """Gives every `Trainer` a callback."""
 

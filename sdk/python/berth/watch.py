@@ -24,6 +24,7 @@ def install(environ: os._Environ[str] = os.environ) -> None:
         launching.install(environ)
     for hook in (
         After("torch.optim.optimizer", trainers.hook_torch),
+        After("torch.distributed.checkpoint.state_dict", trainers.hook_state_dict),
         After("transformers.trainer", trainers.hook_transformers),
         After("lightning.pytorch.trainer.trainer", trainers.hook_lightning),
         After("pytorch_lightning.trainer.trainer", trainers.hook_lightning),

@@ -78,6 +78,16 @@ class SupervisorTest(unittest.TestCase):
             self.assertEqual(self.agent.receive("progress")["step"], 4)
             self.assertNotIn("has not read", process.communicate(timeout=DEADLINE)[0])
 
+    def test_the_empty_step_of_get_state_dict_is_no_start_from_scratch(self) -> None:
+        process = self.resume(
+            "import types; from berth import trainers\n"
+            "step = lambda: trainers._stepped(own, (), ())\n"
+            "module = types.SimpleNamespace(_init_optim_state=step); trainers.hook_state_dict(module)\n"
+            "module._init_optim_state(); time.sleep(0.5); open('state').read(); step()"
+        )
+        self.assertEqual(self.agent.receive("progress")["step"], 4)
+        self.assertNotIn("has not read", process.communicate(timeout=DEADLINE)[0])
+
     def test_a_program_that_begins_anew_is_counted_truly_and_pushes_nothing_out(self) -> None:
         process = self.resume("own.stepped(own, (), ())\npathlib.Path('state').write_text('1')")
         self.agent.receive("not_resumed")
