@@ -112,6 +112,7 @@ pub struct Client {
     timeout: Duration,
     /// A lower bound on the cluster version.
     pub(crate) version: AtomicU32,
+    pub(crate) submit_warning: OnceLock<String>,
     /// If set, calls wait out master outages, and this is called once when a wait grows long.
     outage_hook: OnceLock<fn(&Error)>,
     has_reported_outage: AtomicBool,
@@ -142,6 +143,7 @@ impl Client {
             current: AtomicUsize::new(0),
             timeout,
             version: AtomicU32::new(1),
+            submit_warning: OnceLock::new(),
             outage_hook: OnceLock::new(),
             has_reported_outage: AtomicBool::new(false),
             has_waited: AtomicBool::new(false),

@@ -89,7 +89,19 @@ impl Client {
 
     async fn send_submit(&self, request: v1::SubmitRequest) -> Result<(JobId, bool), Error> {
         let response = self.unary(rpc::JOBS_SUBMIT, request).await?;
+        self.keep_warning(&response.warning);
         Ok((JobId(response.job), response.duplicate))
+    }
+
+    fn keep_warning(&self, warning: &str) {
+        if !warning.is_empty() {
+            self.submit_warning.get_or_init(|| warning.to_owned());
+        }
+    }
+
+    /// The first warning with which a master has accepted one of this client's submissions.
+    pub fn submit_warning(&self) -> Option<&str> {
+        self.submit_warning.get().map(String::as_str)
     }
 
     /// Like [`Self::submit`], under a new key.
@@ -138,6 +150,7 @@ impl Client {
         }
         self.require_version(workflow.min_cluster_version()).await?;
         let response = self.unary(rpc::JOBS_SUBMIT_WORKFLOW, request).await?;
+        self.keep_warning(&response.warning);
         let accepted = AcceptedWorkflow::from(response);
         if accepted.jobs.len() != workflow.jobs.len() {
             return Err(DecodeError::new("jobs", "not one id for each job", "").into());

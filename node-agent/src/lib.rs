@@ -46,6 +46,7 @@ mod launch;
 pub mod layout;
 mod link;
 pub mod metrics;
+mod outputs;
 pub mod shutdown;
 pub mod step;
 mod task;

@@ -23,6 +23,7 @@ mod directory;
 mod error;
 mod listing;
 mod multipart;
+pub mod outputs;
 mod probe;
 mod runtime;
 mod s3;

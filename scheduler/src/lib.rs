@@ -34,6 +34,7 @@ pub mod metrics;
 mod notifications;
 mod object_store;
 mod outage;
+mod outputs;
 mod peers;
 mod planning;
 mod provider;

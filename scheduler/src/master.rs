@@ -434,6 +434,7 @@ fn build_shared(
         None => MasterDialler::plain(),
     };
     Ok(MasterContext {
+        output_loss: Arc::new(crate::outputs::OutputLossCheck::new(config)),
         readers: ReaderPools::start(config.timeouts.call)?,
         id: config.id,
         inbox,
@@ -493,6 +494,7 @@ async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
         // Completes only when the event loop drops the sender.
         _ = leader.wait_for(|_| false) => {}
         () = image_imports::run(&shared) => {}
+        () = crate::outputs::expire(&shared) => {}
         () = object_store::health::run(&shared) => {}
         () = object_store::retention::run(&shared) => {}
         () = notifications::run(&shared) => {}

@@ -19,6 +19,7 @@ use crate::groups::GroupResolver;
 use crate::inbox::{CallReply, InboxMessage, InboxSender, stopping_error};
 use crate::object_store::MasterStores;
 use crate::outage::OutageDetector;
+use crate::outputs::OutputLossCheck;
 use crate::readers::ReaderPools;
 use crate::service::{access, response_error};
 use crate::sessions::AgentSessions;
@@ -60,6 +61,7 @@ pub(crate) struct MasterContext {
     /// How long disk writes have been stalled; 0 while the disk is healthy.
     pub(crate) disk_stall_ms: Arc<AtomicU64>,
     pub(crate) outage: Arc<OutageDetector>,
+    pub(crate) output_loss: Arc<OutputLossCheck>,
     pub(crate) call_timeout: Duration,
     /// The masters' addresses according to the log.
     pub(crate) masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,

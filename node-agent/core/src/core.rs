@@ -244,6 +244,7 @@ impl AgentCore {
             AgentInput::CopyFailed { checkpoint, reason } => {
                 self.on_copy_failed(checkpoint, reason)
             }
+            AgentInput::OutputProgress(saved) => self.events.push(TaskEvent::OutputProgress(saved)),
             AgentInput::WallClock { ahead_ms } => self.wall_ahead_ms = ahead_ms,
             AgentInput::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
             AgentInput::Membership(key, membership) => self.on_membership(key, membership),

@@ -35,7 +35,8 @@ impl AgentCore {
         }
     }
 
-    /// Applies a directive's leader capabilities, epilog acknowledgements, master addresses and revoked certificates.
+    /// Applies a directive's leader capabilities, epilog acknowledgements, orders about outputs, master addresses and
+    /// revoked certificates.
     fn apply_cluster_state(
         &mut self,
         session: u64,
@@ -51,6 +52,17 @@ impl AgentCore {
             self.resizing_session = Some(session);
             self.events.extend(self.resizing_events());
         }
+
+        if let Some(site) = directive.site_store.take() {
+            let cluster_id = directive.cluster_id;
+            effects.push(AgentEffect::ArchiveOutputs { cluster_id, site });
+        }
+        effects.extend(
+            directive
+                .save_outputs
+                .drain(..)
+                .map(AgentEffect::SaveOutputs),
+        );
 
         let announced = std::mem::take(&mut directive.masters);
         if let Some(learned) = self.masters.updated(directive.cluster_id, announced) {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, LaunchTask, StandbyOrder};
+use berth_types::outputs::OutputOrder;
 use berth_types::{
     CertIdentity, CheckpointCopyOrder, CheckpointFile, CheckpointKey, Epoch, GenerationOrder,
-    HealthCheck, JobId, SignalDelivery, StopCause, TaskExit, TaskKey,
+    HealthCheck, JobId, SignalDelivery, StopCause, StoreLocation, TaskExit, TaskKey,
 };
 
 use crate::fence::{DirectiveRejection, Fence};
@@ -137,6 +138,13 @@ pub enum AgentEffect {
     CopyCheckpoint(CheckpointCopyOrder),
     /// Delete copies that nobody needs any more.
     DropCopies(Vec<CheckpointKey>),
+    /// Archive the logs and results of ended tasks in the site's store, for the rest of this session.
+    ArchiveOutputs {
+        cluster_id: u64,
+        site: Box<StoreLocation>,
+    },
+    /// Answered by [`AgentInput::OutputProgress`](crate::AgentInput::OutputProgress), unless another node is the holder.
+    SaveOutputs(OutputOrder),
     /// Send a message over the task's socket, if it is connected.
     SendToTask { key: TaskKey, message: TaskMessage },
     /// Have the stacks of a task's threads written to its log.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{Directive, PythonImports};
 use berth_types::metric_series::MetricReport;
+use berth_types::outputs::OutputProgress;
 use berth_types::{
     CheckpointCopyStore, CheckpointFile, CheckpointKey, CheckpointRecord, Epoch, HealthCheck,
     HostLoad, HostUsage, JobId, MembershipReport, TaskExit, TaskIsolation, TaskKey, TaskProgress,
@@ -139,6 +140,8 @@ pub enum AgentInput {
         checkpoint: CheckpointKey,
         reason: String,
     },
+    /// Answer to [`AgentEffect::SaveOutputs`](crate::AgentEffect::SaveOutputs).
+    OutputProgress(OutputProgress),
     /// Offset of the wall clock, which stamps task exits, from the core's time. Non-zero if the clock was set after the
     /// agent started.
     WallClock {

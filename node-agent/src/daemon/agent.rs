@@ -49,6 +49,7 @@ use crate::layout::DataLayout;
 use crate::link::fence_file::FenceFile;
 use crate::link::masters_file::MastersFile;
 use crate::metrics::AgentCounters;
+use crate::outputs::OutputSaver;
 use crate::task::logs::{LogServer, LogWriters};
 use crate::task::manifest::TaskManifest;
 use crate::task::retention::TaskDirRetention;
@@ -124,6 +125,7 @@ pub(crate) struct Agent {
     /// When `pending_report` is due; `None` if nothing is queued.
     pub(super) report_at: Option<Instant>,
     pub(super) logs: LogServer,
+    pub(super) outputs: OutputSaver,
     pub(super) pipes: PipeTable,
     /// Whether the keeper can spawn extra processes in a running task.
     pub(crate) can_start_steps: bool,
@@ -164,6 +166,7 @@ impl Agent {
             machine: MachineState::new(&layout),
             cores: Arc::new(bindable_cores(&config)),
             tasks_mem_bytes: config.isolation.tasks_mem_bytes,
+            outputs: OutputSaver::new(&node.name, &preparer, writers.clone()),
             logs: LogServer::new(layout.clone(), writers.clone(), input_address),
             layout,
             clock,
@@ -384,6 +387,7 @@ impl Agent {
     }
 
     pub(crate) fn on_directive(&mut self, session: u64, directive: Directive) {
+        self.outputs.on_directive(session, &directive);
         for launch in &directive.launch {
             if let Some(setup) = &launch.setup
                 && let Some(account) = &setup.account

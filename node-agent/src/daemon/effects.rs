@@ -57,6 +57,10 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         | AgentEffect::PruneCheckpoints { .. } => execute_checkpoint_effect(agent, effect),
         AgentEffect::CopyCheckpoint(order) => agent.preparer.copies.spawn_copy(order),
         AgentEffect::DropCopies(keys) => agent.preparer.copies.delete_copies(keys),
+        AgentEffect::ArchiveOutputs { cluster_id, site } => {
+            agent.outputs.archiver.start(cluster_id, *site)
+        }
+        AgentEffect::SaveOutputs(order) => agent.inputs.extend(agent.outputs.on_order(order)),
         AgentEffect::ShowStacks { key, pid } => agent.show_stacks(key, pid),
         AgentEffect::RunHook(run) => agent.run_hook(run),
         AgentEffect::PollGpus { poll } => agent.poll_gpus(poll),

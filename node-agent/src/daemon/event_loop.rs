@@ -146,6 +146,7 @@ impl EventLoop {
         self.watchdog.feed();
         self.agent.push_input(AgentInput::Tick);
         self.agent.delete_expired_task_dirs();
+        self.agent.outputs.tick();
         self.agent.publish_leader();
         self.agent.poll_standbys();
         self.agent.poll_machine();

@@ -202,7 +202,8 @@ impl Agent {
 
     pub(crate) fn on_read_log(&mut self, request: v1::ReadLog) {
         if let Some(session) = &self.session {
-            self.logs.start_reader(request, session.outbox.clone());
+            self.logs
+                .start_reader(request, &self.preparer.copies.moved, session.outbox.clone());
         }
     }
 

@@ -148,6 +148,7 @@ impl Agent {
 
     /// Lets the keeper drop an ended task's record, and starts the retention period of the task's directory.
     pub(crate) fn forget_task(&mut self, key: TaskKey) {
+        self.outputs.archiver.add(key);
         if let Some(retention) = &mut self.retention {
             retention.keep(key);
         }
@@ -163,7 +164,7 @@ impl Agent {
         let Some(task_dirs) = &mut self.retention else {
             return;
         };
-        let due = task_dirs.take_expired();
+        let due = task_dirs.take_expired(|key| self.outputs.archiver.is_unsaved(key));
         if !due.is_empty() {
             crate::blocking::spawn(move || retention::delete(due));
         }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use berth_object_store::outputs::{ArchivePiece, ArchiveQuery};
 use berth_proto::v1::{self, LogStream};
 use berth_types::TaskKey;
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use tokio::task::AbortHandle;
 use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::impersonate::{as_account, open_regular};
 use crate::layout::DataLayout;
+use crate::outputs::MovedOutputs;
 use crate::task::manifest::{STDERR, STDOUT, TaskManifest};
 use crate::task::{output, results};
 
@@ -81,6 +83,7 @@ impl LogServer {
     pub(crate) fn start_reader(
         &mut self,
         request: v1::ReadLog,
+        moved: &Arc<MovedOutputs>,
         outbox: mpsc::Sender<v1::AgentMessage>,
     ) {
         let id = request.request_id;
@@ -96,7 +99,7 @@ impl LogServer {
             Some(Ok(key)) => {
                 let (credit_tx, credit_rx) = mpsc::unbounded_channel();
                 let reader = LogReader::new(self, key, &request, outbox, credit_rx);
-                let task = tokio::spawn(reader.run()).abort_handle();
+                let task = tokio::spawn(reader.run(request, Arc::clone(moved))).abort_handle();
                 self.readers.insert(id, ReaderHandle { credit_tx, task });
             }
             Some(Err(error)) => refuse(&error.to_string()),
@@ -212,8 +215,13 @@ impl LogReader {
         }
     }
 
-    async fn run(mut self) {
-        let error = match self.send_all().await {
+    async fn run(mut self, request: v1::ReadLog, moved: Arc<MovedOutputs>) {
+        let sent = if request.moved_from.is_empty() {
+            self.send_all().await
+        } else {
+            self.send_moved(request, moved).await
+        };
+        let error = match sent {
             Ok(()) => String::new(),
             Err(ReadError::Failed(error)) => error,
             Err(ReadError::Disconnected) => return,
@@ -303,16 +311,65 @@ impl LogReader {
         let mut chunks = results::stream_archive(manifest);
         let mut offset = 0;
         while let Some(chunk) = chunks.recv().await {
-            let mut chunk = chunk.map_err(ReadError::failed)?;
-            while !chunk.is_empty() {
-                let bytes = self.wait_for_credit().await?.min(chunk.len() as u64);
-                let data = chunk.split_to(bytes as usize);
-                self.send_chunk(LogStream::Results, offset, data).await?;
-                self.credit_bytes -= bytes;
-                offset += bytes;
-            }
+            let chunk = chunk.map_err(ReadError::failed)?;
+            offset = self
+                .send_on_credit(LogStream::Results, offset, chunk)
+                .await?;
         }
         Ok(())
+    }
+
+    /// Sends from the archive of a task that ran on another node.
+    async fn send_moved(
+        &mut self,
+        request: v1::ReadLog,
+        moved: Arc<MovedOutputs>,
+    ) -> Result<(), ReadError> {
+        let query = ArchiveQuery {
+            streams: request.stream().selected(),
+            node: request.moved_from,
+            key: self.key,
+            offset: request.offset,
+            tail_bytes: request.tail_bytes,
+        };
+        let mut reader = crate::blocking::spawn(move || moved.read(&query))
+            .await
+            .map_err(ReadError::failed)?
+            .map_err(ReadError::Failed)?;
+        loop {
+            let reading = crate::blocking::spawn(move || (reader.next_piece(), reader));
+            let (piece, rest) = reading.await.map_err(ReadError::failed)?;
+            reader = rest;
+            match piece.map_err(ReadError::failed)? {
+                ArchivePiece::Data {
+                    stream,
+                    offset,
+                    data,
+                } => {
+                    let stream = LogStream::try_from(stream).unwrap_or_default();
+                    self.send_on_credit(stream, offset, data.into()).await?;
+                }
+                ArchivePiece::Unreadable(reason) => return Err(ReadError::Failed(reason)),
+                ArchivePiece::End => return Ok(()),
+            }
+        }
+    }
+
+    /// Returns the offset after `data`.
+    async fn send_on_credit(
+        &mut self,
+        stream: LogStream,
+        mut offset: u64,
+        mut data: Bytes,
+    ) -> Result<u64, ReadError> {
+        while !data.is_empty() {
+            let bytes = self.wait_for_credit().await?.min(data.len() as u64);
+            self.send_chunk(stream, offset, data.split_to(bytes as usize))
+                .await?;
+            self.credit_bytes -= bytes;
+            offset += bytes;
+        }
+        Ok(offset)
     }
 
     /// Opens a log file as the task's account, if the file exists yet.
@@ -387,7 +444,7 @@ impl LogReader {
 }
 
 /// Opens a stream's file and returns the task's byte range in it. Errors carry a message only for custom output files.
-fn open_range(
+pub(crate) fn open_range(
     layout: &DataLayout,
     key: TaskKey,
     stream: LogStream,

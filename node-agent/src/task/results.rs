@@ -77,7 +77,7 @@ pub(crate) fn stream_archive(manifest: TaskManifest) -> mpsc::Receiver<io::Resul
 }
 
 /// Archives every readable match first, and only then reports unreadable ones.
-fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
+pub(crate) fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
     if manifest.download.is_empty() {
         return Err(io::Error::other(
             "no results of this task are left on its node",

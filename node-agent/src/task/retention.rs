@@ -13,6 +13,8 @@ use crate::task::directories;
 
 /// Keeps a single pass from stalling the event loop.
 const MAX_DELETIONS_PER_PASS: usize = 64;
+/// Tasks that wait for the site's store may exceed the maximum count by this factor.
+const MAX_BACKLOG_FACTOR: usize = 10;
 
 /// The retained task directories, oldest first.
 #[derive(Debug)]
@@ -49,13 +51,18 @@ impl TaskDirRetention {
     }
 
     /// Returns a bounded batch of directories that are due for deletion.
-    pub(crate) fn take_expired(&mut self) -> Vec<PathBuf> {
+    pub(crate) fn take_expired(&mut self, is_unsaved: impl Fn(TaskKey) -> bool) -> Vec<PathBuf> {
         let cutoff = SystemTime::now().checked_sub(self.max_age);
         let mut expired = Vec::new();
         while expired.len() < MAX_DELETIONS_PER_PASS
             && let Some((since, key)) = self.retained.front().copied()
             && (self.retained.len() > self.max_count || cutoff.is_some_and(|cutoff| since < cutoff))
         {
+            if is_unsaved(key)
+                && self.retained.len() <= self.max_count.saturating_mul(MAX_BACKLOG_FACTOR)
+            {
+                break;
+            }
             self.retained.pop_front();
             expired.push(self.layout.task_dir(key));
         }
@@ -71,6 +78,7 @@ pub(crate) fn delete(dirs: Vec<PathBuf>) {
         }
         // The task's manifest, if it has one.
         let _ = std::fs::remove_file(dir.with_extension("json"));
+        let _ = std::fs::remove_file(dir.with_extension(crate::outputs::SAVED_EXTENSION));
         // Fails while the attempt has other task directories.
         let _ = remove_unused_parents(&dir);
     }
@@ -96,7 +104,7 @@ fn remove_unused_parents(task_dir: &Path) -> io::Result<()> {
 }
 
 /// The tasks that have a directory, each with its modification time.
-fn scan_task_dirs(layout: &DataLayout) -> Vec<(SystemTime, TaskKey)> {
+pub(crate) fn scan_task_dirs(layout: &DataLayout) -> Vec<(SystemTime, TaskKey)> {
     let tasks_dir = layout.tasks_dir();
     let mut found = Vec::new();
     for job in numeric_names::<u64>(&tasks_dir) {
@@ -117,7 +125,7 @@ fn scan_task_dirs(layout: &DataLayout) -> Vec<(SystemTime, TaskKey)> {
     found
 }
 
-fn numeric_names<T: FromStr>(dir: &Path) -> Vec<T> {
+pub(crate) fn numeric_names<T: FromStr>(dir: &Path) -> Vec<T> {
     directories::entries(dir)
         .filter_map(|path| path.file_name()?.to_str()?.parse().ok())
         .collect()
@@ -143,18 +151,22 @@ mod tests {
         let is_in_use = |task: TaskKey| task.job == JobId(1);
         let mut retention =
             TaskDirRetention::open(&layout, 2, Duration::from_secs(1 << 40), is_in_use);
-        delete(retention.take_expired());
+        assert!(
+            retention.take_expired(|_| true).is_empty(),
+            "unsaved tasks stay"
+        );
+        delete(retention.take_expired(|_| false));
         let exists = |job| layout.job_dir(JobId(job)).exists();
         assert!(exists(1) && !exists(2) && exists(3) && exists(4));
 
         // Job 1 ends, and displaces the oldest.
         retention.keep(key(1));
-        delete(retention.take_expired());
+        delete(retention.take_expired(|_| false));
         assert!(exists(1) && !exists(3) && exists(4));
 
         // Only job 1 has ended within the last minute.
         retention.max_age = Duration::from_secs(60);
-        delete(retention.take_expired());
+        delete(retention.take_expired(|_| false));
         assert!(exists(1) && !exists(4), "job 4 should expire by age");
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use berth_types::metric_series::MetricReport;
 use berth_types::orphan::TaskDescription;
+use berth_types::outputs::{OutputOrder, OutputProgress};
 use berth_types::{
     ArrayElement, BatchLaunch, BatchShares, CertIdentity, CheckpointCopyOrder, CheckpointCopyStore,
     CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, Epoch, GenerationOrder,
@@ -320,6 +321,8 @@ pub struct Directive {
     /// The root of the site's store, unless a user runs the node. Sent in a connection's first directive and on change.
     #[serde(default)]
     pub site_store: Option<Box<StoreLocation>>,
+    #[serde(default)]
+    pub save_outputs: Vec<OutputOrder>,
 }
 
 /// Confirms that the leader knows of an attempt's epilog, so that the epilog sees its job as completing.
@@ -403,6 +406,8 @@ pub enum TaskEvent {
     ShardVerified(VerifiedShard),
     /// Answers an [`UploadOrder`].
     UploadEnded(UploadResult),
+    /// Answers [`Directive::save_outputs`].
+    OutputProgress(OutputProgress),
 }
 
 /// An agent's message to the leader.

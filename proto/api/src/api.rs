@@ -11,6 +11,7 @@ use std::sync::Arc;
 use berth_types::gateway::KeyUpdate;
 use berth_types::identity::{CertIdentity, CertificateGrant, CertificateView};
 use berth_types::notifications::{Notification, NotificationChange, SubscriptionView};
+use berth_types::outputs::OutputWhereabouts;
 use berth_types::pods::{PodQuery, PodReport, PodSync};
 use berth_types::secret::SealedScript;
 use berth_types::{
@@ -307,6 +308,8 @@ pub enum Response {
         epoch: Epoch,
         /// True if the task can still write.
         live: bool,
+        #[serde(default)]
+        whereabouts: Box<OutputWhereabouts>,
     },
     Snapshot {
         /// The log index of the state.

@@ -29,7 +29,7 @@ convert! {
         stop, forget, lease_ms, wants_usage, check_orders, knows_resizing, knows_epilogs, reboot,
         generations, standbys, drop_standbys, describe, deliveries, completions, stop_notes,
         masters, checks, show_stacks, shares, notices, intervals, signals, copy, drop_copies,
-        stop_tasks, knows_stores, uploads, cancel_uploads, site_store,
+        stop_tasks, knows_stores, uploads, cancel_uploads, site_store, save_outputs,
     }
     encode {
         checkpoints_recorded: value.checkpoints_recorded.iter()
@@ -134,6 +134,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
             TaskEvent::Completing(key) => Kind::Completing(key.into()),
             TaskEvent::ShardVerified(shard) => Kind::ShardVerified(shard.into()),
             TaskEvent::UploadEnded(result) => Kind::UploadEnded(result.into()),
+            TaskEvent::OutputProgress(progress) => Kind::OutputProgress(progress.into()),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -187,6 +188,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
             Kind::Completing(key) => Self::Completing(nested(key, "completing")?),
             Kind::ShardVerified(shard) => Self::ShardVerified(nested(shard, "shard_verified")?),
             Kind::UploadEnded(result) => Self::UploadEnded(nested(result, "upload_ended")?),
+            Kind::OutputProgress(wire) => Self::OutputProgress(nested(wire, "output_progress")?),
             Kind::NotResumed(key) => Self::NotResumed(nested(key, "not_resumed")?),
             Kind::Usage(wire) => {
                 let report = UsageReport {

@@ -6,6 +6,7 @@ use berth_agent_protocol::{
     DurableCopy, ResumeSource, ShardHolder, TaskStores, UploadFailure, UploadOrder, UploadResult,
     VerifiedShard,
 };
+use berth_types::outputs::{OutputOrder, OutputProgress};
 use berth_types::{
     CheckpointShard, DurableStatus, StoreAccess, StoreLocation, StoreOwner, StoreUrl,
 };
@@ -56,5 +57,24 @@ convert! {
     UploadFailure: TryFrom<v1::UploadFailure> |value, wire| {
         is_local,
         reason = bounded_text(wire.reason, "reason")?,
+    }
+}
+
+convert! { OutputOrder: From<v1::OutputOrder> { node, drained_ms, address, holder } }
+
+convert! {
+    OutputProgress: TryFrom<v1::OutputProgress> |value, wire| {
+        node, drained_ms, jobs_left, bytes,
+        error = bounded_text(wire.error, "error")?,
+    }
+}
+
+impl v1::LogStream {
+    /// The numbers of the streams that a request for this one reads.
+    pub fn selected(self) -> Vec<i32> {
+        match self {
+            Self::Unspecified => vec![Self::Stdout.into(), Self::Stderr.into()],
+            stream => vec![stream.into()],
+        }
     }
 }

@@ -29,6 +29,7 @@ impl TryFrom<Response> for v1::SubmitResponse {
             Response::Submitted { job, duplicate } => Ok(Self {
                 job: job.0,
                 duplicate,
+                warning: String::new(),
             }),
             other => Err(into_error(other)),
         }

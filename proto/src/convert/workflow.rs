@@ -79,4 +79,7 @@ impl TryFrom<Response> for v1::SubmitWorkflowResponse {
     }
 }
 
-convert! { AcceptedWorkflow: From<v1::SubmitWorkflowResponse> { workflow, jobs, duplicate } }
+convert! {
+    AcceptedWorkflow: From<v1::SubmitWorkflowResponse> { workflow, jobs, duplicate }
+    encode { warning: String::new() }
+}

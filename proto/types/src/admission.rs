@@ -96,6 +96,11 @@ impl NodeAdmission {
         self.capabilities.datasets && !self.capabilities.s3_datasets && accepts_user
     }
 
+    /// True if the node may take over the logs and results of `other`. Whoever runs an agent can read them.
+    pub fn may_hold_outputs_of(&self, other: &Self) -> bool {
+        self.capabilities.object_store && (self.users.is_empty() || self.users == other.users)
+    }
+
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
     pub fn rejection_reason(&self, needs: &AdmissionNeeds) -> Option<&'static str> {
         let supported = self.capabilities;

@@ -29,6 +29,9 @@ pub struct InheritedCheckpoint {
     pub node: Option<NodeId>,
     /// How many workers wrote the checkpoint; 0 if unknown.
     pub workers: u32,
+    /// When the source job used `node`. A pool gives a node's name to one machine after another.
+    #[serde(default)]
+    pub used_ms: u64,
 }
 
 impl InheritedCheckpoint {
@@ -74,6 +77,7 @@ impl InheritedCheckpoint {
             },
             node,
             workers,
+            used_ms: attempt.map_or(job.submitted_ms, |attempt| attempt.started_ms),
         }
     }
 }

@@ -51,6 +51,7 @@ pub mod object_store;
 pub mod origin;
 pub mod orphan;
 pub mod output_pattern;
+pub mod outputs;
 pub mod period;
 pub mod placement_report;
 pub mod pod_workload;

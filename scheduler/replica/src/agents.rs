@@ -42,6 +42,7 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::outputs::OutputOrder;
 use berth_types::{
     CheckpointRecord, Epoch, JobId, JobProgress, NodeId, TaskInventory, TaskIsolation, TaskKey,
 };
@@ -140,6 +141,14 @@ impl AgentTracker {
 
     pub(super) fn is_connected(&self, node: NodeId) -> bool {
         self.session_by_node.contains_key(&node)
+    }
+
+    /// Returns the session that gets the order, if the node is connected.
+    pub(super) fn order_outputs(&mut self, node: NodeId, order: OutputOrder) -> Option<u64> {
+        let id = *self.session_by_node.get(&node)?;
+        self.sessions.get_mut(&id)?.outbox.save_outputs.push(order);
+        self.dirty_sessions.insert(id);
+        Some(id)
     }
 
     /// The latest GPU readings.

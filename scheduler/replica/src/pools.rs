@@ -14,9 +14,11 @@
 //! Scaling down never harms a job: only idle nodes are released, and none with the last copy of a checkpoint that
 //! may be needed. Lost nodes are not terminated during a network partition.
 //!
-//! `members` classifies a pool's nodes, `scale_down` chooses which to release, and `terminations` tracks their end.
+//! `members` classifies a pool's nodes, `scale_down` chooses which to release, `outputs` saves their logs and results,
+//! and `terminations` tracks their end.
 
 mod members;
+mod outputs;
 mod records;
 mod scale_down;
 mod terminations;
@@ -35,6 +37,7 @@ use berth_state::command::Command;
 use berth_state::operations::InstancePhase;
 use berth_state::{Node, NodeShape, State};
 use members::{PoolMembers, PoolRoster};
+use outputs::OutputSaves;
 use records::PendingInstanceRecords;
 use scale_down::LocalCheckpoints;
 use terminations::PoolTerminations;
@@ -96,6 +99,7 @@ pub(super) struct PoolManager {
     launching: BTreeMap<String, LaunchStage>,
     pub(super) records: PendingInstanceRecords,
     terminating: PoolTerminations,
+    outputs: OutputSaves,
     /// The nodes of each configured pool, by pool name.
     rosters: BTreeMap<String, PoolRoster>,
     backoffs: BTreeMap<String, ProviderBackoff>,
@@ -387,7 +391,7 @@ impl PoolManager {
         now_ms: u64,
     ) {
         let mut unneeded = members.released.clone();
-        unneeded.retain(|node| node.is_idle());
+        unneeded.retain(|node| node.is_idle() && !self.outputs.holds_back(node));
         if !members.is_partitioned() {
             unneeded.extend_from_slice(&members.dead);
         }
@@ -504,6 +508,7 @@ impl Leader<'_> {
 
     /// Moves each pool one step towards its target size.
     pub(super) fn reconcile_pools(&mut self, out: &mut Vec<Effect>) {
+        self.save_outputs();
         let now_ms = self.now_ms.max(self.state.time_ms);
         for pool in &self.config.pools {
             for action in self.pools.reconcile(pool, self.state, now_ms) {

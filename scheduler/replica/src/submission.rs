@@ -227,15 +227,21 @@ fn admit_to_queue(
 fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
     for checkpoints in spec.inherited_checkpoints().chunk_by(|a, b| a.job == b.job) {
         if let Some(newest) = checkpoints.first()
-            && let Some(node) = newest.node.and_then(|id| state.nodes.get(&id))
-            && node.lost
+            && let Some(node) = state.inherited_checkpoint_node(newest)
+            && state.nodes.get(&node).is_none_or(|node| node.lost)
+            && let Some(name) = state.name_of_node(node)
         {
+            let (fate, hint) = match state.node_departure(node, newest.used_ms) {
+                Some(departure) => (departure.text(), "use `berth requeue --fresh`"),
+                None => (
+                    "is lost",
+                    "wait for the node, or use `berth requeue --fresh`",
+                ),
+            };
             let message = format!(
-                "the checkpoint of job {} is on node {}, which is lost",
-                newest.job,
-                node.name()
+                "the checkpoint of job {} is on node {name}, which {fate}",
+                newest.job
             );
-            let hint = "wait for the node, or use `berth requeue --fresh`";
             return Err(ValidationError::new("checkpoint.from_jobs", message, hint));
         }
     }

@@ -1,11 +1,13 @@
 //! `Jobs.Logs`: a task's output. The node's agent reads it, the leader relays it, and other masters forward the call to
-//! the leader.
+//! the leader. If the node cannot deliver, `saved` looks for an archive.
+
+mod saved;
 
 use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::v1::master_message::Kind;
 use berth_proto::{convert, to_status, v1};
 use berth_types::{Epoch, ErrorKind, JobId, Rank, TaskKey};
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tonic::{Request, Status};
 
@@ -13,11 +15,14 @@ use super::access::caller;
 use super::{ResponseStream, WRONG_RESPONSE, api_status, forwarded, jobs_client};
 use crate::sessions::{AgentSessions, WeakOutbox, send_raw, try_send_raw};
 use crate::shared::MasterContext;
+use saved::SavedOutput;
 
 /// Flow-control window: the bytes that may be in flight from the agent to a client.
 const WINDOW_BYTES: u64 = 256 * 1024;
 /// Credit is returned in steps of this size, not for every chunk.
 const CREDIT_STEP_BYTES: u64 = WINDOW_BYTES / 4;
+
+type ChunkStream = ResponseStream<v1::LogChunk>;
 
 /// Streams a task's output. The first chunk has no data, and names the attempt and node that it comes from.
 pub(crate) async fn logs(
@@ -37,31 +42,52 @@ pub(crate) async fn logs(
         return Ok(Box::pin(stream.into_inner()));
     }
 
-    let source = match shared.call(call).await {
+    let (source, whereabouts) = match shared.call(call).await {
         Ok(ApiResponse::Logs {
             node,
             node_name,
             epoch,
             live,
-        }) => v1::LogSource {
-            attempt: epoch.0,
-            node: node.0,
-            node_name,
-            live,
-        },
+            whereabouts,
+        }) => {
+            let source = v1::LogSource {
+                attempt: epoch.0,
+                node: node.0,
+                node_name,
+                live,
+            };
+            (source, *whereabouts)
+        }
         Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
         Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
     };
-    let relay = LogRelay::open(shared, &source, request.get_ref())?;
+    let request = request.into_inner();
+    convert::decode_log_stream(request.stream)?;
+    let saved = || SavedOutput {
+        shared: shared.clone(),
+        source: source.clone(),
+        request,
+        whereabouts,
+    };
+    let rest: ChunkStream = match LogRelay::open(shared, &source.node_name, &source, &request) {
+        Ok(relay) if source.live => relay.into_stream(),
+        // Inside the stream, since a node may search long for results.
+        Ok(relay) => Box::pin(stream::once(saved().unless_relayed(relay)).try_flatten()),
+        Err(error) => saved().open(error).await?,
+    };
     let first = v1::LogChunk {
         source: Some(source),
         ..v1::LogChunk::default()
     };
-    let rest = stream::try_unfold(relay, |mut relay| async move {
-        let chunk = relay.next().await?;
-        Ok::<_, Status>(chunk.map(|chunk| (chunk, relay)))
-    });
     Ok(Box::pin(stream::iter([Ok(first)]).chain(rest)))
+}
+
+fn task_key(source: &v1::LogSource, request: &v1::LogsRequest) -> TaskKey {
+    TaskKey {
+        job: JobId(request.job),
+        epoch: Epoch(source.attempt),
+        rank: Rank(request.rank),
+    }
 }
 
 fn node_unreachable(node: &str, message: String) -> Status {
@@ -87,27 +113,29 @@ struct LogRelay {
 }
 
 impl LogRelay {
+    /// `node` is the task's own, or one that has taken its output over.
     fn open(
         shared: &MasterContext,
+        node: &str,
         source: &v1::LogSource,
         request: &v1::LogsRequest,
     ) -> Result<Self, Status> {
-        let node = source.node_name.as_str();
-        let stream = convert::decode_log_stream(request.stream)?;
         let id = shared.sessions.next_id();
         let (outbox, data) = shared
             .sessions
             .open_log(node, id)
             .ok_or_else(|| node_unreachable(node, format!("node {node} is not connected")))?;
-        let key = TaskKey {
-            job: JobId(request.job),
-            epoch: Epoch(source.attempt),
-            rank: Rank(request.rank),
+        let key = task_key(source, request);
+        let moved_from = if node == source.node_name {
+            String::new()
+        } else {
+            source.node_name.clone()
         };
         let read = v1::ReadLog {
             request_id: id,
             key: Some((&key).into()),
-            stream: stream.into(),
+            stream: request.stream,
+            moved_from,
             follow: request.follow,
             tail_bytes: request.tail_bytes,
             offset: request.offset,
@@ -128,6 +156,21 @@ impl LogRelay {
         }
         let message = format!("node {node} does not keep up");
         Err(node_unreachable(node, message))
+    }
+
+    fn into_stream(self) -> ChunkStream {
+        Box::pin(stream::try_unfold(self, |mut relay| async move {
+            let chunk = relay.next().await?;
+            Ok::<_, Status>(chunk.map(|chunk| (chunk, relay)))
+        }))
+    }
+
+    /// Waits for the node's first answer, which shows whether it has the output.
+    async fn confirm(mut self) -> Result<ChunkStream, Status> {
+        let first = self.next().await?;
+        Ok(Box::pin(
+            stream::iter(first.map(Ok::<_, Status>)).chain(self.into_stream()),
+        ))
     }
 
     async fn next(&mut self) -> Result<Option<v1::LogChunk>, Status> {

@@ -49,6 +49,7 @@ pub(super) async fn resolve_from(
         },
         node: None,
         workers: 0,
+        used_ms: 0,
     });
     Ok(())
 }

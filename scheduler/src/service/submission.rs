@@ -68,12 +68,17 @@ pub(super) async fn submit_job(
         }
     }
 
+    let may_lose_output =
+        matches!(&call, ApiRequest::Submit { spec, .. } if shared.output_loss.concerns(spec));
     let response = match resolved {
         Ok(()) => admission::submit(shared, call, is_admin(caller)).await?,
         Err(error) => admission::refuse_unless_accepted(shared, &call, error).await?,
     };
-    let response = v1::SubmitResponse::try_from(response)?;
+    let mut response = v1::SubmitResponse::try_from(response)?;
     crate::audit::set_object(|| Some(format!("job {}", response.job)));
+    if may_lose_output {
+        response.warning = Box::pin(shared.output_loss.warning(shared)).await;
+    }
     Ok(response)
 }
 
@@ -97,6 +102,10 @@ pub(super) async fn submit_workflow(
     let user = &workflow.jobs[0].spec.user;
     let (earlier, unresolved) = dependencies::resolve_all(shared, user, external_names).await;
 
+    let may_lose_output = workflow
+        .jobs
+        .iter()
+        .any(|job| shared.output_loss.concerns(&job.spec));
     let call = ApiRequest::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
@@ -115,7 +124,13 @@ pub(super) async fn submit_workflow(
         {
             Err(unresolved)
         }
-        (response, _) => response.try_into(),
+        (response, _) => {
+            let mut response = v1::SubmitWorkflowResponse::try_from(response)?;
+            if may_lose_output {
+                response.warning = shared.output_loss.warning(shared).await;
+            }
+            Ok(response)
+        }
     }
 }
 

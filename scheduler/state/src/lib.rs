@@ -53,6 +53,7 @@ pub mod command;
 pub mod health;
 pub mod ledger;
 pub mod operations;
+pub mod outputs;
 pub mod query;
 pub mod reboot;
 mod records;

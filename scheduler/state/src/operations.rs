@@ -1,11 +1,12 @@
 //! Multi-step operations that no other record tracks. Each is recorded before it begins, so that any leader can finish
 //! it.
 
-use berth_types::{Epoch, JobId, MasterId};
+use berth_types::{Epoch, JobId, MasterId, NodeId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
+use crate::outputs::{NodeOutputs, OutputStep};
 use crate::records::persistent;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +20,9 @@ pub struct PendingOperations {
     /// The last two batch splits of rebalanced jobs, oldest first. Recording a split drops those of ended attempts.
     #[serde(with = "persistent::map")]
     pub splits: OrdMap<JobId, Vec<BatchSplit>>,
+    /// Where the outputs of pools' nodes have gone.
+    #[serde(default, with = "persistent::map")]
+    pub outputs: OrdMap<NodeId, NodeOutputs>,
 }
 
 /// How the ranks of a gang divide each batch. A rank that misses it trains on the wrong samples.
@@ -66,6 +70,12 @@ pub enum OperationStep {
     SetInstance(String, Option<PoolInstance>),
     /// All ranks of this job are to change their parts of a batch.
     SplitBatch(JobId, BatchSplit),
+    /// A step in saving the outputs of a node. It has no effect once that drain has ended.
+    SaveOutputs {
+        node: NodeId,
+        drained_ms: u64,
+        step: OutputStep,
+    },
 }
 
 impl PendingOperations {

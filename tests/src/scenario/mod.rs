@@ -33,7 +33,7 @@ mod long_outage;
 mod membership;
 mod node_partition;
 mod outage;
-mod pool;
+pub mod pool;
 mod power_cut;
 mod quorum_lost;
 mod quota;

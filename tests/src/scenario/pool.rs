@@ -116,7 +116,7 @@ async fn wait_for_size(client: &TestClient, count: usize) -> anyhow::Result<Dura
 }
 
 /// Appends the pool to the master's configuration.
-fn add_pool(cluster: &TestCluster) -> anyhow::Result<()> {
+pub fn add_pool(cluster: &TestCluster) -> anyhow::Result<()> {
     let provider = write_provider(cluster)?;
     let config = &cluster.master(1)?.config;
     let mut file = fs::File::options().append(true).open(config)?;

@@ -15,6 +15,7 @@ mod launchers;
 mod manual;
 mod messages;
 mod nemesis;
+mod outputs;
 mod packages;
 mod policy;
 mod python;

@@ -82,6 +82,9 @@ pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliRes
     let submitted = accepted.jobs.iter().zip(&workflow.jobs);
     let submitted = submitted.map(|(id, job)| (*id, &*job.spec)).collect();
     shared_checkpoints::warn(&client, submitted).await;
+    if let Some(warning) = client.submit_warning() {
+        note(&format!("warning: {warning}"));
+    }
     services::submission::explain(&client, &workflow, &accepted.jobs).await;
     if !(args.wait || args.logs) {
         return Ok(0);

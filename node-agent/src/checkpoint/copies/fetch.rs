@@ -66,6 +66,9 @@ impl CheckpointCopier {
         if let Some(copy) = self.store.find_valid(job, record) {
             return Ok(copy);
         }
+        if let Some(copy) = self.link_moved(job, record) {
+            return Ok(copy);
+        }
         if order.holders.is_empty() {
             let reason = "no reachable node has it";
             return Err(FetchError::Lost(reason.to_owned()));

@@ -13,6 +13,7 @@ mod partial;
 mod rate_limit;
 pub(crate) mod serve;
 mod store;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -40,6 +41,7 @@ use crate::config::{CopyConfig, join_host_port};
 use crate::daemon::event::{AgentEvent, EventSender};
 use crate::impersonate::as_account;
 use crate::layout::DataLayout;
+use crate::outputs::{MovedOutputs, OutputOffer};
 use crate::task::mounts::{self, TaskMounts};
 use fetch::FetchError;
 pub(crate) use fetch::{DIAL_TIMEOUT, IDLE_TIMEOUT};
@@ -59,6 +61,8 @@ pub(crate) struct CheckpointCopier {
     pub(crate) task_mounts: TaskMounts,
     /// The `host:port` that other nodes fetch from; empty if this node does not listen.
     pub(crate) address: String,
+    pub(crate) offer: Arc<OutputOffer>,
+    pub(crate) moved: Arc<MovedOutputs>,
     events: EventSender,
     /// Limits background copying to one checkpoint at a time.
     background_slot: Arc<Semaphore>,
@@ -117,7 +121,11 @@ impl CheckpointCopier {
 
         let acceptor = NodeAcceptor::new(tls.clone()).allow_users();
         let server_acceptor = acceptor.clone();
+        let offer = Arc::new(OutputOffer::new(layout.clone()));
+        let moved = Arc::new(MovedOutputs::new(config)?);
         let service = CopyService {
+            offer: Arc::clone(&offer),
+            moved: Arc::clone(&moved),
             store: Arc::clone(&store),
             layout,
             cache,
@@ -139,6 +147,8 @@ impl CheckpointCopier {
             runtime,
             task_mounts: TaskMounts::new(&config.dir),
             address,
+            offer,
+            moved,
             events,
             background_slot: Arc::new(Semaphore::new(1)),
             transfers: Mutex::new(TransferState {
@@ -297,7 +307,7 @@ impl CheckpointCopier {
         self.fetch(order)
     }
 
-    fn throttle_delay(&self, bytes: usize, now: Instant) -> Duration {
+    pub(crate) fn throttle_delay(&self, bytes: usize, now: Instant) -> Duration {
         let mut transfers = self.transfers();
         match transfers.urgent_fetches {
             0 => transfers.limiter.delay_after(bytes, now),

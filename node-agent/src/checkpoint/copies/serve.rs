@@ -25,6 +25,7 @@ use crate::cache::CacheStore;
 use crate::checkpoint::files::{self, CheckpointManifest};
 use crate::impersonate::as_account;
 use crate::layout::DataLayout;
+use crate::outputs::{MovedOutputs, OutputOffer};
 use crate::task::manifest::TaskManifest;
 
 const READ_AHEAD_CHUNKS: usize = 4;
@@ -44,6 +45,8 @@ pub(super) struct CopyService {
     pub(super) store: Arc<CopyDirectory>,
     pub(super) layout: DataLayout,
     pub(super) cache: Arc<CacheStore>,
+    pub(super) offer: Arc<OutputOffer>,
+    pub(super) moved: Arc<MovedOutputs>,
 }
 
 #[tonic::async_trait]
@@ -63,6 +66,7 @@ impl v1::copies_server::Copies for CopyService {
         let record = CheckpointRecord::try_from(record).map_err(|e| to_status(&e.into()))?;
         let (sender, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
         let copy = self.store.path(record.key(job));
+        let moved = self.moved.checkpoint_dir(&record);
         let layout = self.layout.clone();
         crate::blocking::spawn(move || {
             ACTIVE_READS.fetch_add(1, Ordering::Relaxed);
@@ -77,6 +81,7 @@ impl v1::copies_server::Copies for CopyService {
             // Prefer the copy: the original may be in a shared directory, and so be damaged for all nodes.
             let sent = serve_from(&copy)
                 .or_else(serve_original)
+                .or_else(|| serve_from(&moved))
                 .unwrap_or_else(|| {
                     Err(Status::not_found("this node does not have the checkpoint"))
                 });
@@ -110,6 +115,22 @@ impl v1::copies_server::Copies for CopyService {
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn list_outputs(
+        &self,
+        request: Request<v1::ListOutputsRequest>,
+    ) -> Result<Response<v1::OutputList>, Status> {
+        self.offer.list(request).await.map(Response::new)
+    }
+
+    type ReadOutputStream = ReceiverStream<Result<v1::ItemPiece, Status>>;
+
+    async fn read_output(
+        &self,
+        request: Request<v1::TaskKey>,
+    ) -> Result<Response<Self::ReadOutputStream>, Status> {
+        self.offer.read(request).map(Response::new)
     }
 }
 

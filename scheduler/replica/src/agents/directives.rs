@@ -143,6 +143,7 @@ fn is_empty(directive: &Directive) -> bool {
         && directive.check_orders.is_empty()
         && directive.copy.is_empty()
         && directive.drop_copies.is_empty()
+        && directive.save_outputs.is_empty()
         && directive.stop_tasks.is_empty()
         && directive.generations.is_empty()
         && directive.standbys.is_empty()

@@ -176,6 +176,7 @@ impl Leader<'_> {
                 TaskEvent::ShardVerified(_) | TaskEvent::UploadEnded(_) => {}
                 TaskEvent::CopyStore(store) => self.on_copy_store(id, store),
                 TaskEvent::CopyFailed { checkpoint, .. } => self.on_copy_failed(id, checkpoint),
+                TaskEvent::OutputProgress(progress) => self.on_output_progress(id, progress),
                 TaskEvent::Host(report) => self.on_host_report(id, report),
                 TaskEvent::HookFailed { key, hook, reason } => {
                     self.on_hook_failed(id, key, hook, &reason)

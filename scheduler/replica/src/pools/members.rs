@@ -14,6 +14,8 @@ pub(super) struct PoolRoster {
     serving: BTreeSet<NodeId>,
     /// Nodes that are either lost or released. A node that is both has left the pool.
     out_of_service: BTreeSet<NodeId>,
+    /// Nodes that are drained for any reason, and not lost.
+    pub(super) drained: BTreeSet<NodeId>,
     /// Nodes that are not lost, ordered by GPU count.
     pub(super) by_gpu_count: BTreeSet<(usize, NodeId)>,
 }
@@ -89,6 +91,7 @@ impl PoolManager {
             };
             if let Some(before) = &change.before {
                 roster.serving.remove(&id);
+                roster.drained.remove(&id);
                 roster.out_of_service.remove(&id);
                 roster.by_gpu_count.remove(&(before.spec.gpus.len(), id));
             }
@@ -103,6 +106,9 @@ impl PoolManager {
                 roster.out_of_service.insert(id);
             } else {
                 roster.serving.insert(id);
+            }
+            if !node.lost && node.drain.is_some() {
+                roster.drained.insert(id);
             }
             if !node.lost {
                 roster.by_gpu_count.insert((node.spec.gpus.len(), id));

@@ -2,6 +2,7 @@
 
 use berth_api::Response;
 use berth_state::{CopyRole, Job, JobKind, State};
+use berth_types::outputs::OutputWhereabouts;
 use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
 use crate::errors::{not_found, use_kubectl_error};
@@ -51,16 +52,36 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         node = copy.task.placement.node;
     }
 
-    let node_name = state
-        .nodes
-        .get(&node)
-        .map(|node| node.spec.name.clone())
-        .unwrap_or_default();
+    let node_name = state.name_of_node(node).unwrap_or_default().to_owned();
     Response::Logs {
         node,
         node_name,
         epoch,
         live: current.is_some(),
+        whereabouts: Box::new(whereabouts(state, job, epoch, node)),
+    }
+}
+
+fn whereabouts(state: &State, job: &Job, epoch: Epoch, node: NodeId) -> OutputWhereabouts {
+    // A task may join a running attempt or leave it early, so its machine may be that at either end.
+    let past = job.past.iter().find(|past| past.epoch == epoch);
+    let ended_ms = past.map_or(state.time_ms, |past| past.ended_ms);
+    let started_ms = match (past, &job.attempt) {
+        (Some(past), _) => past.started_ms,
+        (None, Some(attempt)) => attempt.started_ms,
+        (None, None) => ended_ms,
+    };
+    let mut holders: Vec<String> = state
+        .output_moves(node, ended_ms)
+        .chain(state.output_moves(node, started_ms))
+        .filter_map(|moved| state.name_of_node(moved.holder))
+        .map(str::to_owned)
+        .collect();
+    holders.dedup();
+    OutputWhereabouts {
+        submitted_ms: job.submitted_ms,
+        departure: state.node_departure(node, ended_ms),
+        holders,
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! Nodes are named `big-0`, `big-1` and so on, and the helpers refer to them by that number.
 
+mod outputs;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

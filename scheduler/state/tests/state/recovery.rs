@@ -84,6 +84,7 @@ fn submit_inheriting(index: Option<u32>) -> Command {
         record: checkpoint_record(Epoch(0), 1_000),
         node: Some(NodeId(1)),
         workers: 1,
+        used_ms: 0,
     };
     spec.checkpoint.inherits = Some(Arc::new(CheckpointInheritance {
         from_jobs: vec![inherited.job],

@@ -8,6 +8,7 @@ use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, DamagedCheckpoint, PrepareError, PreparedTask,
 };
 use berth_agent_protocol::LaunchTask;
+use berth_types::outputs::{OutputOrder, OutputProgress};
 use berth_types::{
     CheckpointCopyOrder, CheckpointKey, CheckpointRecord, Epoch, HealthCheck, JobId, Rank,
 };
@@ -276,6 +277,9 @@ impl ChaosSim<'_> {
             AgentEffect::PruneCheckpoints { .. } | AgentEffect::JoinCheckpoint { .. } => {}
             AgentEffect::CopyCheckpoint(order) => self.copy_checkpoint(agent, order),
             AgentEffect::DropCopies(keys) => self.drop_copies(agent, &keys),
+            // Simulated tasks have no output.
+            AgentEffect::ArchiveOutputs { .. } => {}
+            AgentEffect::SaveOutputs(order) => self.save_outputs(agent, order),
             // Simulated agents have no GPU driver and no hooks, and do not offer reboots.
             AgentEffect::PollGpus { .. }
             | AgentEffect::KillProcess { .. }
@@ -297,6 +301,16 @@ impl ChaosSim<'_> {
                 self.log_rejection(machine, session, &rejection.to_string())
             }
         }
+    }
+
+    fn save_outputs(&mut self, agent: AgentInstance, order: OutputOrder) {
+        let done = OutputProgress {
+            node: order.node,
+            drained_ms: order.drained_ms,
+            jobs_left: Some(0),
+            ..OutputProgress::default()
+        };
+        self.schedule_agent_input(agent, 0, AgentInput::OutputProgress(done));
     }
 
     fn schedule_prepared(&mut self, agent: AgentInstance, launch: &LaunchTask) {

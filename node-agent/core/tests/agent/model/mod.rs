@@ -367,6 +367,8 @@ impl NodeModel {
             | AgentEffect::PruneCheckpoints { .. }
             | AgentEffect::CopyCheckpoint(_)
             | AgentEffect::DropCopies(_)
+            | AgentEffect::ArchiveOutputs { .. }
+            | AgentEffect::SaveOutputs(_)
             | AgentEffect::Revoke(_)
             | AgentEffect::SendToTask { .. }
             | AgentEffect::PollGpus { .. }

@@ -77,7 +77,7 @@ impl Transition<'_> {
                 continue;
             }
             job.checkpoints.push(record.clone());
-            if let Some(node) = checkpoint.node
+            if let Some(node) = self.state.inherited_checkpoint_node(checkpoint)
                 && self.state.nodes.contains_key(&node)
             {
                 let key = record.key(job.id);

@@ -72,8 +72,13 @@ fn with_failed_elements(job: &Job, outcome: FinalOutcome) -> Option<String> {
 /// The operator trigger for an event kind, if it has one.
 fn operator_trigger(kind: &str) -> Option<NotifyTrigger> {
     match kind {
-        "node.lost" | "node.returned" | "node.quarantined" | "node.healthy" | "gpu.quarantined"
-        | "gpu.healthy" => Some(NotifyTrigger::Nodes),
+        "node.lost"
+        | "node.returned"
+        | "node.quarantined"
+        | "node.healthy"
+        | "gpu.quarantined"
+        | "gpu.healthy"
+        | "node.outputs_not_saved" => Some(NotifyTrigger::Nodes),
         _ => kind.starts_with("policy.").then_some(NotifyTrigger::Policy),
     }
 }

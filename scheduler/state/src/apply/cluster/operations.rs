@@ -1,11 +1,12 @@
 //! Records the steps of [operations](crate::operations) that a new leader must be able to finish: retiring a master,
-//! changing a pool's instances, and rebalancing a job's batch.
+//! changing a pool's instances, saving their outputs, and rebalancing a job's batch.
 
-use berth_types::{JobId, MasterId};
+use berth_types::{JobId, MasterId, NodeId};
 
 use crate::apply::Rejection;
-use crate::apply::transition::Transition;
-use crate::operations::{BatchSplit, OperationStep};
+use crate::apply::transition::{Transition, truncate_reason};
+use crate::operations::{BatchSplit, InstancePhase, OperationStep};
+use crate::outputs::OutputStep;
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_operation(
@@ -19,13 +20,65 @@ impl Transition<'_> {
             }
             OperationStep::SetInstance(name, Some(instance)) => {
                 instances.insert(name.clone(), instance.clone());
+                if instance.phase == InstancePhase::Terminating {
+                    self.record_termination(name);
+                }
             }
             OperationStep::SetInstance(name, None) => {
                 instances.remove(name);
             }
             OperationStep::SplitBatch(job, split) => self.split_batch(*job, split),
+            OperationStep::SaveOutputs {
+                node,
+                drained_ms,
+                step,
+            } => self.save_outputs(*node, *drained_ms, step),
         }
         Ok(())
+    }
+
+    fn record_termination(&mut self, name: &str) {
+        let now = self.now();
+        if let Some(node) = self.state.node_named(name).cloned() {
+            let outputs = self.state.operations.outputs.entry(node.id).or_default();
+            outputs.terminate(node.since_ms, now);
+        }
+    }
+
+    fn save_outputs(&mut self, id: NodeId, drained_ms: u64, step: &OutputStep) {
+        let Some(node) = self.state.nodes.get(&id) else {
+            return;
+        };
+        if node.since_ms != drained_ms || self.state.has_settled_outputs(node) {
+            return;
+        }
+        let place = |holder: &Option<NodeId>| match holder {
+            Some(holder) => format!("node {}", self.node_name(*holder)),
+            None => "the site's store".to_owned(),
+        };
+        let (kind, text) = match step {
+            OutputStep::Begin(holder) => (
+                "node.saving_outputs",
+                format!("is saving its logs and results to {}", place(holder)),
+            ),
+            OutputStep::Finish(holder) => (
+                "node.outputs_saved",
+                format!("has saved its logs and results to {}", place(holder)),
+            ),
+            OutputStep::Abandon(text) => ("node.outputs_not_saved", truncate_reason(text)),
+        };
+        self.node_event(kind, id, &text);
+
+        let now = self.now();
+        let outputs = self.state.operations.outputs.entry(id).or_default();
+        match step {
+            OutputStep::Begin(Some(holder)) => outputs.begin_move(*holder, now),
+            OutputStep::Finish(Some(holder)) => outputs.finish_move(*holder, now),
+            _ => {}
+        }
+        if !matches!(step, OutputStep::Begin(_)) {
+            outputs.settled_drain_ms = Some(drained_ms);
+        }
     }
 
     /// Stores a job's new batch split after its previous one, and drops the splits of jobs that no longer run.

@@ -1,0 +1,168 @@
+//! A pool's node is terminated only once its logs and results are saved, or given up.
+
+use berth_agent_protocol::TaskEvent;
+use berth_types::CheckpointCopyStore;
+use berth_types::outputs::{NodeDeparture, OutputOrder, OutputProgress};
+
+use super::*;
+
+/// The session of the first permanent node.
+const HOLDER: u64 = 1;
+
+fn current(mut spec: NodeSpec) -> NodeSpec {
+    spec.admission.capabilities.object_store = true;
+    spec
+}
+
+/// Runs job 1 on `pooled`, and releases that node.
+fn released(pooled: NodeSpec, permanent: &[NodeSpec]) -> PoolFixture {
+    let mut fixture = PoolFixture::start(3, 0);
+    fixture.set_target(1);
+    let job = fixture.cluster.submit(gang(2));
+    fixture.advance(2_000);
+    assert_eq!(fixture.take_requests(), launch(&[0]));
+    fixture.provider_succeeds(0, Bring);
+    fixture.join_as(pooled);
+    let store = CheckpointCopyStore {
+        address: "big-0:7601".to_owned(),
+        copies: Vec::new(),
+    };
+    let session = *fixture.live_sessions.first().unwrap();
+    fixture
+        .cluster
+        .queue_events(session, vec![TaskEvent::CopyStore(store)]);
+    fixture.advance(2_000);
+    fixture.report_ranks(job, running());
+    fixture.report_ranks(job, exit(0));
+    for (session, spec) in (HOLDER..).zip(permanent) {
+        fixture
+            .cluster
+            .connect_as(session, spec.clone(), session, Vec::new());
+        fixture.live_sessions.insert(session);
+    }
+    fixture.advance(LEADER_GRACE_MS);
+    fixture.set_target(0);
+    // Too large to start, so it keeps rounds coming.
+    fixture.cluster.submit(gang(8));
+    fixture.advance(3_000);
+    fixture
+}
+
+fn last_order(fixture: &mut PoolFixture, session: u64) -> Option<OutputOrder> {
+    let directives = fixture.cluster.take_directives(session);
+    directives
+        .into_iter()
+        .rev()
+        .find_map(|mut directive| directive.save_outputs.pop())
+}
+
+fn answer(
+    fixture: &mut PoolFixture,
+    session: u64,
+    order: &OutputOrder,
+    jobs_left: u64,
+    bytes: u64,
+) {
+    let progress = OutputProgress {
+        node: order.node.clone(),
+        drained_ms: order.drained_ms,
+        jobs_left: Some(jobs_left),
+        bytes,
+        error: "no room".to_owned(),
+    };
+    fixture
+        .cluster
+        .queue_events(session, vec![TaskEvent::OutputProgress(progress)]);
+    fixture.advance(1_000);
+}
+
+#[test]
+fn termination_waits_for_the_holder_across_a_leader_change() {
+    let (pooled, permanent) = (current(pool_node("big-0")), current(node("head")));
+    let mut fixture = released(pooled.clone(), std::slice::from_ref(&permanent));
+    let order = last_order(&mut fixture, HOLDER).unwrap();
+    assert_eq!(order.holder, "head");
+
+    fixture.cluster.change_leader();
+    let incarnation = fixture.cluster.state().nodes[&NodeId(1)].incarnation;
+    fixture
+        .cluster
+        .connect_as(10, pooled, incarnation, Vec::new());
+    fixture
+        .cluster
+        .connect_as(11, permanent, HOLDER, Vec::new());
+    fixture.live_sessions = BTreeSet::from([10, 11]);
+    fixture.advance(LEADER_GRACE_MS);
+    assert_eq!(last_order(&mut fixture, 11).as_ref(), Some(&order));
+
+    let earlier_drain = OutputOrder {
+        drained_ms: 1,
+        ..order.clone()
+    };
+    answer(&mut fixture, 11, &earlier_drain, 0, 9);
+    answer(&mut fixture, 10, &order, 0, 9);
+    assert_eq!(
+        fixture.take_requests(),
+        [],
+        "only the holder's answer about this drain counts"
+    );
+    answer(&mut fixture, 11, &order, 0, 9);
+    assert_eq!(fixture.take_requests(), terminate(0));
+
+    let state = fixture.cluster.state();
+    let moved = state
+        .output_moves(NodeId(1), order.drained_ms)
+        .next()
+        .unwrap();
+    assert_eq!(state.name_of_node(moved.holder), Some("head"));
+    assert_eq!(
+        state.node_departure(NodeId(1), order.drained_ms),
+        Some(NodeDeparture::Terminated)
+    );
+    assert_eq!(state.node_departure(NodeId(1), state.time_ms + 1), None);
+}
+
+#[test]
+fn slow_transfer_is_awaited_and_stuck_one_given_up() {
+    let mut fixture = released(current(pool_node("big-0")), &[current(node("head"))]);
+    let order = last_order(&mut fixture, HOLDER).unwrap();
+    for bytes in [10, 20, 20] {
+        assert_eq!(fixture.take_requests(), []);
+        answer(&mut fixture, HOLDER, &order, 2, bytes);
+        fixture.advance(310_000);
+    }
+    assert_eq!(fixture.take_requests(), terminate(0));
+    let events = fixture.cluster.event_texts("node.outputs_not_saved");
+    assert!(
+        matches!(&events[..], [text] if text.contains("2 jobs: no room")),
+        "{events:?}"
+    );
+}
+
+#[test]
+fn stuck_holder_is_replaced() {
+    let permanent = ["a", "b"].map(|name| current(node(name)));
+    let mut fixture = released(current(pool_node("big-0")), &permanent);
+    let pooled = *fixture.live_sessions.last().unwrap();
+    let first = last_order(&mut fixture, pooled).unwrap();
+    fixture.advance(61_000);
+    assert_ne!(
+        last_order(&mut fixture, pooled).unwrap().holder,
+        first.holder
+    );
+}
+
+#[test]
+fn node_without_a_destination_is_terminated_at_once() {
+    let mut personal = current(node("head"));
+    personal.admission.users.push("eve".to_owned());
+    for (pooled, permanent) in [
+        (pool_node("big-0"), current(node("head"))),
+        (current(pool_node("big-0")), node("head")),
+        (current(pool_node("big-0")), personal),
+    ] {
+        let mut fixture = released(pooled, &[permanent]);
+        assert_eq!(fixture.take_requests(), terminate(0));
+        assert_eq!(last_order(&mut fixture, HOLDER), None);
+    }
+}

@@ -1,0 +1,130 @@
+//! Expires the logs and results in the site's store, and warns submitters where nothing would save theirs.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use berth_api::{Request, Response};
+use berth_object_store::StoreError;
+use berth_object_store::outputs::OutputArchives;
+use berth_planner::policy::belongs_to_pool;
+use berth_types::{
+    JobSpec, NodeAdmission, NodeState, NodeView, StoreAccess, StoreLocation, StoreUrl,
+};
+
+use crate::config::MasterConfig;
+use crate::shared::MasterContext;
+
+/// Each sweep lists every archive.
+const SWEEPS_PER_RETENTION: u64 = 24;
+const MIN_SWEEP_INTERVAL_MS: u64 = 1_000;
+/// Spares a stream of submissions the list of nodes.
+const VERDICT_LIFETIME: Duration = Duration::from_secs(5);
+const LOSS_WARNING: &str = "logs and results on a pool's node are deleted when the pool scales down, since the cluster has \
+    neither an `[object_store]` nor a permanent node to take them";
+
+/// Blocks.
+pub(crate) fn site_archives(
+    shared: &MasterContext,
+    root: &StoreUrl,
+) -> Result<OutputArchives, StoreError> {
+    let location = StoreLocation {
+        url: root.clone(),
+        access: StoreAccess::site(""),
+    };
+    let store = crate::object_store::open(shared, &location)?;
+    OutputArchives::in_site(store, root, shared.cluster_id())
+}
+
+/// Deletes expired archives whenever this master leads. Returns when the master stops.
+pub(crate) async fn expire(shared: &MasterContext) {
+    let Some(site) = &shared.object_store.site else {
+        return std::future::pending().await;
+    };
+    let retention_ms = site.retention_ms;
+    let interval =
+        Duration::from_millis(MIN_SWEEP_INTERVAL_MS.max(retention_ms / SWEEPS_PER_RETENTION));
+    let mut leader = shared.leader.clone();
+    while leader.wait_for(|leader| leader.is_self).await.is_ok() {
+        let shared = shared.clone();
+        let root = site.url.clone();
+        let sweep = move || site_archives(&shared, &root)?.prune(berth_tls::now_ms(), retention_ms);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(sweep).await {
+            tracing::warn!(%error, "expired logs and results cannot be deleted");
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// Finds out whether pools' nodes have nowhere to leave their outputs.
+pub(crate) struct OutputLossCheck {
+    /// A pool may scale down, and the site has no store.
+    applies: bool,
+    pools: Vec<String>,
+    last: Mutex<Option<LossVerdict>>,
+}
+
+#[derive(Clone, Copy)]
+struct LossVerdict {
+    at: Instant,
+    warning: &'static str,
+}
+
+impl OutputLossCheck {
+    pub(crate) fn new(config: &MasterConfig) -> Self {
+        let pools = || config.pools.iter().map(|settings| &settings.config);
+        Self {
+            applies: config.object_store.site.is_none()
+                && pools().any(|pool| pool.min_nodes < pool.max_nodes),
+            pools: pools().map(|pool| pool.name.clone()).collect(),
+            last: Mutex::default(),
+        }
+    }
+
+    /// A job that names its own output file, and moves no files, presumably has a shared file system.
+    pub(crate) fn concerns(&self, spec: &JobSpec) -> bool {
+        self.applies
+            && spec.setup.as_ref().is_none_or(|setup| {
+                setup.output.is_empty() || setup.upload.is_some() || !setup.download.is_empty()
+            })
+    }
+
+    /// Empty if there is nothing to warn of.
+    pub(crate) async fn warning(&self, shared: &MasterContext) -> String {
+        let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(last) = last
+            && last.at.elapsed() < VERDICT_LIFETIME
+        {
+            return last.warning.to_owned();
+        }
+        let Ok(Response::Nodes(nodes)) = shared.call(Request::ListNodes).await else {
+            return String::new();
+        };
+        let warning = if self.has_holder(&nodes) {
+            ""
+        } else {
+            LOSS_WARNING
+        };
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(LossVerdict {
+            at: Instant::now(),
+            warning,
+        });
+        warning.to_owned()
+    }
+
+    fn has_holder(&self, nodes: &[NodeView]) -> bool {
+        let is_pooled = |node: &NodeView| {
+            self.pools
+                .iter()
+                .any(|pool| belongs_to_pool(pool, &node.spec))
+        };
+        let pooled = match nodes.iter().find(|node| is_pooled(node)) {
+            Some(node) => node.spec.admission.clone(),
+            None => NodeAdmission::default(),
+        };
+        nodes.iter().any(|node| {
+            !is_pooled(node)
+                && node.state != NodeState::Lost
+                && node.spec.admission.may_hold_outputs_of(&pooled)
+        })
+    }
+}

@@ -1,0 +1,153 @@
+//! Logs and results outlive their node: in the site's store, or on a permanent node.
+
+use berth_tests::scenario::pool::add_pool;
+use berth_tests::{ClusterOptions, MasterSettings, TestCluster, configure};
+
+const FUNCTIONS: &str = include_str!("outputs.sh");
+
+async fn prepare(agents: usize, gpus: u32, policy: &'static str) -> TestCluster {
+    let options = ClusterOptions {
+        masters: 1,
+        agents,
+        gpus,
+        settings: MasterSettings {
+            policy: Some(policy),
+            ..MasterSettings::default()
+        },
+        production_timeouts: true,
+        ..ClusterOptions::default()
+    };
+    TestCluster::prepare(options).await.unwrap()
+}
+
+/// Only the pool's nodes have GPUs.
+async fn prepare_pool(permanent_nodes: usize) -> TestCluster {
+    let cluster = prepare(permanent_nodes, 0, "autoscale:scan=1,idle=3+fifo").await;
+    add_pool(&cluster).unwrap();
+    for agent in &cluster.agents {
+        configure(&agent.config, "copies.reserve = \"1MiB\"").unwrap();
+    }
+    cluster
+}
+
+fn set_store(cluster: &TestCluster, keys: &str) {
+    configure(
+        &cluster.master(1).unwrap().config,
+        &format!("[object_store]\n{keys}"),
+    )
+    .unwrap();
+}
+
+fn add_directory_store(cluster: &TestCluster) {
+    let dir = cluster.dir().join("store");
+    std::fs::create_dir(&dir).unwrap();
+    set_store(cluster, &format!("url = {dir:?}"));
+}
+
+async fn run(cluster: &TestCluster, script: &str) {
+    let mut bash = cluster.bash(&format!("{FUNCTIONS}\n{script}"));
+    let output = tokio::time::timeout(std::time::Duration::from_secs(150), bash.output())
+        .await
+        .expect(script)
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+#[tokio::test]
+async fn permanent_node_takes_over_from_a_pool() {
+    let mut cluster = prepare_pool(1).await;
+    cluster.start_all().await.unwrap();
+    run(
+        &cluster,
+        "run_jobs; test ! -s warnings; lose_pool; check_jobs",
+    )
+    .await;
+    // The requeued job brings a new machine with the old name.
+    run(&cluster, "check_requeue; check_jobs").await;
+}
+
+#[tokio::test]
+async fn directory_store_takes_over_from_a_pool_until_the_retention_ends() {
+    let mut cluster = prepare_pool(0).await;
+    add_directory_store(&cluster);
+    cluster.start_all().await.unwrap();
+    run(
+        &cluster,
+        "run_jobs; test ! -s warnings; lose_pool; check_jobs",
+    )
+    .await;
+
+    run(
+        &cluster,
+        "cd store/outputs/*/job-1; touch -d '30 days ago' notes *.output",
+    )
+    .await;
+    cluster.stop_master(1).await.unwrap();
+    cluster.start_all().await.unwrap();
+    run(
+        &cluster,
+        "eventually says 'was terminated' berth logs 1; test -e store/outputs/*/job-1/notes",
+    )
+    .await;
+    run(&cluster, "says begun berth logs $(<cancelled.id)").await;
+}
+
+#[tokio::test]
+async fn loss_is_announced_and_admitted_without_a_destination() {
+    let mut cluster = prepare_pool(0).await;
+    cluster.start_all().await.unwrap();
+    run(
+        &cluster,
+        "run_jobs; test -s warnings; lose_pool; check_loss",
+    )
+    .await;
+}
+
+mod object_store {
+    use berth_testkit::fault_proxy::{Fault, FaultProxy};
+    use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, REGION, SECRET_ACCESS_KEY, SeaweedFs};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn outputs_survive_an_outage_an_agent_restart_and_the_removal_of_their_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let server = SeaweedFs::start(dir.path());
+        let proxy = FaultProxy::start(server.address());
+        let mut cluster = prepare(1, 2, "fifo").await;
+        let file = cluster.dir().join("credentials");
+        std::fs::write(
+            &file,
+            format!(
+                "AWS_ACCESS_KEY_ID={ACCESS_KEY_ID}\nAWS_SECRET_ACCESS_KEY={SECRET_ACCESS_KEY}\n"
+            ),
+        )
+        .unwrap();
+        let endpoint = proxy.endpoint();
+        set_store(
+            &cluster,
+            &format!(
+                "url = \"s3://{BUCKET}/site\"\nendpoint = {endpoint:?}\nregion = {REGION:?}\ncredentials_file = {file:?}"
+            ),
+        );
+        proxy.fail_matching(".output", Fault::Unavailable);
+        cluster.start_all().await.unwrap();
+        run(&cluster, "run_jobs; check_jobs; has_saved 0").await;
+
+        cluster.kill_agent(0);
+        proxy.heal();
+        cluster.start_agent(0).unwrap();
+        run(&cluster, "eventually has_saved 8").await;
+        cluster.kill_node(0);
+        let name = &cluster.agents[0].name;
+        run(
+            &cluster,
+            &format!("check_jobs; eventually berth node remove {name}; check_jobs"),
+        )
+        .await;
+    }
+}
