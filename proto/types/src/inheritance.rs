@@ -1,5 +1,7 @@
 //! Checkpoints that a requeued job inherits from finished jobs.
 
+use std::cmp::Reverse;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{CheckpointRecord, Epoch, JobId, JobSpec, JobView, NodeId};
@@ -38,7 +40,7 @@ impl InheritedCheckpoint {
     /// The checkpoints that can be inherited from a finished job, newest first.
     pub fn from_job(job: &JobView) -> Vec<Self> {
         let mut inherited: Vec<Self> = Vec::new();
-        for record in &job.checkpoints {
+        for record in inheritable_records(job) {
             // Inherited checkpoints are ordered by step alone, without epochs. So skip those in which an older attempt
             // got at least as far as a newer one.
             let newer = inherited.last();
@@ -51,7 +53,7 @@ impl InheritedCheckpoint {
 
     fn from_record(job: &JobView, record: &CheckpointRecord) -> Self {
         let attempt = job.past.iter().find(|past| past.epoch == record.epoch);
-        let node = if !job.spec.checkpoint.has_shared_dir() {
+        let node = if !job.spec.checkpoint.has_shared_dir() && !record.is_durable() {
             job.checkpoint_locations
                 .iter()
                 .find(|location| location.epoch == record.epoch && location.step == record.step)
@@ -59,7 +61,7 @@ impl InheritedCheckpoint {
                 // Records of older releases have no locations. Rank 0 nearly always writes the checkpoint.
                 .or_else(|| attempt?.nodes.first().copied())
         } else {
-            // Every node can reach the job's own checkpoint directory.
+            // Every node can reach a store, or the job's own checkpoint directory.
             None
         };
         let workers = match (attempt, job.spec.inherited_checkpoints().first()) {
@@ -80,6 +82,25 @@ impl InheritedCheckpoint {
             used_ms: attempt.map_or(job.submitted_ms, |attempt| attempt.started_ms),
         }
     }
+}
+
+/// Newest first. A durable record replaces the local one, whose node may go away.
+fn inheritable_records(job: &JobView) -> Vec<&CheckpointRecord> {
+    let Some(durable) = &job.durable else {
+        return job.checkpoints.iter().collect();
+    };
+    let mut records = Vec::from_iter(&durable.checkpoints);
+    for record in &job.checkpoints {
+        // Shards have no location, since no one node could serve them.
+        let mut locations = job.checkpoint_locations.iter();
+        if locations.any(|location| location.epoch == record.epoch && location.step == record.step)
+        {
+            records.push(record);
+        }
+    }
+    records.sort_by_key(|record| Reverse(record.key(job.id)));
+    records.dedup_by_key(|record| record.key(job.id));
+    records
 }
 
 impl CheckpointInheritance {

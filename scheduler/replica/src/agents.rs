@@ -31,15 +31,17 @@ mod pod_usage;
 mod readiness;
 mod reports;
 mod session;
+mod shards;
 mod speculation;
 mod standbys;
 mod step_rate;
 mod task_validity;
 mod timers;
+mod uploads;
 mod usage;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use berth_types::outputs::OutputOrder;
@@ -108,6 +110,9 @@ pub(super) struct AgentTracker {
     notices: EvictionNotices,
     intervals: CheckpointIntervals,
     copies: CopyTracker,
+    uploads: uploads::UploadTracker,
+    /// Oldest first.
+    delayed_exits: VecDeque<shards::DelayedExit>,
     wait_scan: WaitScan,
     search_backoff: speculation::SearchBackoff,
     census: orphans::OrphanCensus,
@@ -135,6 +140,7 @@ impl AgentTracker {
             last_seen_ms: expected.map(|node| (node.id, now_ms)).collect(),
             estimator: JobEstimator::new(now_ms),
             census: orphans::OrphanCensus::new(state, now_ms),
+            uploads: uploads::UploadTracker::new(state),
             ..AgentTracker::default()
         }
     }
@@ -266,6 +272,7 @@ impl AgentTracker {
             let job = change.id;
             self.step_rates.on_job_changed(job);
             self.generations.on_job_changed(job);
+            self.uploads.on_job_changed(job);
             if before.attempt != change.after.as_ref().and_then(|after| after.attempt) {
                 self.estimator.on_attempt_changed(job);
                 self.intervals
@@ -300,18 +307,11 @@ impl AgentTracker {
                 record,
                 trains_on,
             } => {
-                // If the checkpoint request is still open, this report only repeated an earlier one.
-                if !state
-                    .job(*job)
-                    .is_some_and(|job| job.is_checkpoint_requested())
-                {
-                    self.on_checkpoint(state, *job, record.epoch, now_ms);
-                    // A checkpoint that the job wrote unasked, while it trains on, does not answer the notice.
-                    if !trains_on {
-                        self.end_notice(state, *job, record.epoch);
-                    }
+                self.on_checkpoint_logged(state, *job, record, now_ms);
+                // A checkpoint that the job wrote unasked, while it trains on, does not answer the notice.
+                if !trains_on {
+                    self.on_request_answered(state, *job, record.epoch);
                 }
-                self.acknowledge_checkpoint(state, *job, record);
             }
             Command::RecordCopy {
                 note:
@@ -319,16 +319,50 @@ impl AgentTracker {
                     | CheckpointCopyUpdate::Copied(key)
                     | CheckpointCopyUpdate::Lost(key),
                 ..
-            } => self.copies.mark_due(key.job),
+            } => {
+                self.copies.mark_due(key.job);
+                self.uploads.on_job_changed(key.job);
+            }
+            Command::RejectCheckpoint { job, .. } => self.uploads.on_job_changed(*job),
             Command::ApplyPlan { bundles, .. } => self.on_plan(state, bundles, now_ms),
             Command::WithdrawEviction { job, epoch } => self.forget_notice(state, *job, *epoch),
             Command::Regroup(order) => self.generations.mark_due(order.job),
-            Command::RegisterNode { spec, .. } => self.trim_readings(state, &spec.name),
+            Command::RegisterNode { spec, .. } => {
+                self.trim_readings(state, &spec.name);
+                self.uploads.on_node_registered();
+            }
             Command::MarkNodeLost { node, .. } | Command::FenceNode { node, .. } => {
                 self.marking_lost.remove(node);
                 self.liveness_timers.wake(*node);
             }
             _ => {}
+        }
+    }
+
+    fn on_checkpoint_logged(
+        &mut self,
+        state: &State,
+        job: JobId,
+        record: &CheckpointRecord,
+        now_ms: u64,
+    ) {
+        // If the checkpoint request is still open, this report only repeated an earlier one.
+        if !state
+            .job(job)
+            .is_some_and(|job| job.is_checkpoint_requested())
+        {
+            self.on_checkpoint(state, job, record.epoch, now_ms);
+        }
+        self.acknowledge_checkpoint(state, job, record);
+    }
+
+    /// Ends an eviction notice, unless the checkpoint answered an earlier request.
+    fn on_request_answered(&mut self, state: &State, job: JobId, epoch: Epoch) {
+        if !state
+            .job(job)
+            .is_some_and(|job| job.is_checkpoint_requested())
+        {
+            self.end_notice(state, job, epoch);
         }
     }
 
@@ -347,10 +381,11 @@ impl AgentTracker {
             let Some((id, session)) = self.session_of(node) else {
                 continue;
             };
-            session
-                .outbox
-                .checkpoints_recorded
-                .push((job, record.epoch, record.step));
+            // Every shard in the entry that completes a checkpoint leads here.
+            let recorded = (job, record.epoch, record.step);
+            if !session.outbox.checkpoints_recorded.contains(&recorded) {
+                session.outbox.checkpoints_recorded.push(recorded);
+            }
             self.dirty_sessions.insert(id);
         }
     }

@@ -158,6 +158,7 @@ impl Leader<'_> {
                 self.rounds.request_for_policy()
             }
             (Command::RecordCheckpoint { job, .. }, _) => self.on_checkpoint_recorded(*job),
+            (Command::UpdateStore(job, update), _) => self.on_store_updated(*job, update, result),
             (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.request(),
             // These commands need no new round.
             (
@@ -174,7 +175,7 @@ impl Leader<'_> {
         }
     }
 
-    fn on_checkpoint_recorded(&mut self, job: JobId) {
+    pub(super) fn on_checkpoint_recorded(&mut self, job: JobId) {
         let Some(job) = self.state.job(job) else {
             return;
         };

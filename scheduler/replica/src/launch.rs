@@ -1,7 +1,9 @@
 //! Builds the launch orders for tasks from the replicated state.
 
+mod checkpoint_stores;
 mod world;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,14 +12,15 @@ use berth_agent_protocol::{
 };
 use berth_types::{
     Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, JobId, JobSpec, NodeId,
-    Rank, SecretValue, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
+    Rank, SecretValue, ServiceProbe, StoreAccess, TaskKey, TaskPhase, TaskRecord, TaskSecret,
 };
 
 use berth_template::{ExpandedJob, JobInstance};
 
-use berth_state::checkpoint::copies::{nearest_holders, reachable_checkpoints};
+use berth_state::checkpoint::copies::nearest_holders;
 use berth_state::{Job, JobKind, Node, SpeculativeCopy, State, ports_of};
 
+use crate::object_store::SiteStore;
 use world::{RankScope, group_of, has_mixed_groups};
 
 /// A command that runs until it is stopped.
@@ -150,8 +153,6 @@ impl WorldLayout {
             local.shared_gpus = std::mem::take(&mut local.gpus).into();
         }
 
-        // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
-        let older = reachable_checkpoints(state, job).filter(|record| record.epoch < attempt.epoch);
         let (mut rendered, element) = render_spec(state, job, attempt);
         if let Some((_, port)) = job.endpoint() {
             rendered.set_port(port);
@@ -172,7 +173,7 @@ impl WorldLayout {
             envs: world::take_envs(&mut rendered),
             checkpoint_dir: checkpoint_subdir(&rendered.checkpoint_dir, job, epoch),
             rendered,
-            resume_from: older.cloned().collect(),
+            resume_from: checkpoint_stores::resume_records(state, job, attempt),
             addresses: addresses.into(),
             peers: peers_of(&groups, &ports),
             secrets: super::secrets::for_job(state, spec),
@@ -348,6 +349,9 @@ fn renumbered(attempt: &Attempt, tasks: impl Iterator<Item = TaskRecord>) -> Att
 /// Builds launch orders. An attempt's shared layout is computed once, however many nodes it spans.
 pub(super) struct LaunchBuilder<'a> {
     state: &'a State,
+    site: Option<&'a SiteStore>,
+    /// The access to each job's store, if all of its nodes may use it.
+    upload_access: RefCell<BTreeMap<JobId, Option<StoreAccess>>>,
     layouts: BTreeMap<(JobId, RankScope), WorldLayout>,
     /// The checkpoint holders for the last job and node. One entry suffices, since a node's tasks are built
     /// consecutively.
@@ -355,9 +359,11 @@ pub(super) struct LaunchBuilder<'a> {
 }
 
 impl<'a> LaunchBuilder<'a> {
-    pub(super) fn new(state: &'a State) -> Self {
+    pub(super) fn new(state: &'a State, site: Option<&'a SiteStore>) -> Self {
         Self {
             state,
+            site,
+            upload_access: RefCell::default(),
             layouts: BTreeMap::new(),
             holders: None,
         }
@@ -365,6 +371,10 @@ impl<'a> LaunchBuilder<'a> {
 
     pub(super) fn state(&self) -> &'a State {
         self.state
+    }
+
+    pub(super) fn site(&self) -> Option<&'a SiteStore> {
+        self.site
     }
 
     /// The order to run one task of a job's current attempt.
@@ -382,7 +392,9 @@ impl<'a> LaunchBuilder<'a> {
             _ => nearest_holders(state, job.id, &layout.resume_from, reader).into(),
         };
         self.holders = Some((job.id, reader, Arc::clone(&holders)));
-        build_launch(state, layout, job, attempt, task, holders)
+        let mut launch = build_launch(state, layout, job, attempt, task, holders);
+        self.add_checkpoint_stores(job, reader, &mut launch);
+        launch
     }
 
     /// The launch order for a task that joins a running attempt, with the rank that it will have there.
@@ -405,6 +417,7 @@ impl<'a> LaunchBuilder<'a> {
         // It gets its rendezvous from the next generation, and its training state from the running members.
         launch.master_port = 0;
         launch.resume_from = Arc::default();
+        self.add_checkpoint_stores(job, task.placement.node, &mut launch);
         launch
     }
 
@@ -443,6 +456,7 @@ impl<'a> LaunchBuilder<'a> {
         let layout = RankScope::for_task(&job.spec, task).layout(self.state, job, &projected);
         let mut launch = build_launch(self.state, &layout, job, &projected, task, Arc::default());
         launch.resume_from = Arc::default();
+        self.add_checkpoint_stores(job, node, &mut launch);
         Some(launch)
     }
 
@@ -470,6 +484,7 @@ impl<'a> LaunchBuilder<'a> {
         let layout = RankScope::for_task(&job.spec, task).layout(self.state, job, &projected);
         let holders = nearest_holders(self.state, job.id, &layout.resume_from, task.placement.node);
         let mut launch = build_launch(self.state, &layout, job, &projected, task, holders.into());
+        self.add_checkpoint_stores(job, task.placement.node, &mut launch);
         // The port is leased on the first task's node, where the copy may not be. Beside a gang it is the gang's port,
         // and stays valid.
         if !has_mixed_groups(&job.spec) {

@@ -293,7 +293,7 @@ impl Replica {
             Input::Provided { node, request, ok } => {
                 self.if_leading(|leader| leader.on_provider_result(&node, request, ok));
             }
-            Input::StoreAnswer(_) => {}
+            Input::StoreAnswer(answer) => self.if_leading(|leader| leader.on_store_answer(*answer)),
             Input::StateChecked(violation) => self.on_state_checked(violation),
             Input::BackupsChecked(status) => self.backups = status,
             Input::SnapshotTaken { index, data } => self.on_snapshot_taken(index, data, out),
@@ -332,6 +332,7 @@ impl Replica {
     fn run_until_idle(&mut self, out: &mut Vec<Effect>) {
         while self.stopped.is_none() {
             self.if_leading(|leader| leader.propose_reports());
+            self.if_leading(|leader| leader.advance_uploads(out));
             let mut progressed = self.propose_queued();
             progressed |= self.if_leading(|leader| leader.request_read_index());
             let ready = self.raft.ready();

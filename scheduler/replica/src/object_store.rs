@@ -98,6 +98,41 @@ pub fn job_store_dir(
     Ok(Some(job_dir_url(&root, job.id, job.submitted_ms)))
 }
 
+/// The directory that the log has for a job, or else the one that it would get.
+pub(crate) fn store_dir(state: &State, site: Option<&SiteStore>, job: &Job) -> Option<StoreUrl> {
+    if let Some(store) = state.job_stores.get(&job.id) {
+        return Some(store.url.clone());
+    }
+    // A stub does not say where its job's checkpoints belong.
+    if job.is_orphaned() && job.spec.is_orphan_stub() {
+        return None;
+    }
+    job_store_dir(state, site, job).ok()?
+}
+
+/// Adds the access to a URL within a job's own directory.
+pub(crate) fn store_location(
+    state: &State,
+    site: Option<&SiteStore>,
+    spec: &JobSpec,
+    url: StoreUrl,
+) -> StoreLocation {
+    let mut access = checkpoint_access(site, spec, &url, state.secrets_of(&spec.user));
+    // With the user's endpoint, the same URL would name another bucket.
+    if access.owner == StoreOwner::User && !spec.checkpoint.has_store_dir() {
+        access.deny("the job's checkpoints are outside the leader's `object_store.url`".to_owned());
+    }
+    StoreLocation { url, access }
+}
+
+/// True if a job's attempt must not be launched yet, because its store may be ahead of the restored log.
+pub(crate) fn awaits_listing(state: &State, site: Option<&SiteStore>, job: &Job) -> bool {
+    state.is_store_unlisted(job.id)
+        && job.task_counts.assigned > 0
+        && !state.predates_restore(job.epoch)
+        && store_dir(state, site, job).is_some()
+}
+
 fn expanded_dir(state: &State, job: &Job) -> String {
     let empty = BTreeMap::new();
     let mut instance = JobInstance {

@@ -223,13 +223,29 @@ fn admit_to_queue(
 }
 
 /// Rejects a job whose inherited checkpoint is on a lost node: it would start afresh and overwrite the earlier run's
-/// files.
+/// files. Shards can be inherited only once they are uploaded.
 fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
+    for job in spec
+        .checkpoint
+        .inherits
+        .iter()
+        .flat_map(|inherits| &inherits.from_jobs)
+    {
+        if let Some(last) = state.next_upload(*job)
+            && last.is_sharded()
+            && state.are_shards_present(&last.shards)
+        {
+            let message = format!("the last checkpoint of job {job} is still being uploaded");
+            let hint = "try again later, or use `berth requeue --fresh`";
+            return Err(ValidationError::new("checkpoint.from_jobs", message, hint));
+        }
+    }
     for checkpoints in spec.inherited_checkpoints().chunk_by(|a, b| a.job == b.job) {
         if let Some(newest) = checkpoints.first()
             && let Some(node) = state.inherited_checkpoint_node(newest)
             && state.nodes.get(&node).is_none_or(|node| node.lost)
             && let Some(name) = state.name_of_node(node)
+            && !checkpoints.iter().any(|older| older.record.is_durable())
         {
             let (fate, hint) = match state.node_departure(node, newest.used_ms) {
                 Some(departure) => (departure.text(), "use `berth requeue --fresh`"),

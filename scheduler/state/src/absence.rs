@@ -5,7 +5,7 @@
 //! cost and the observed absences. Uses only integers, because [`apply`](crate::apply) depends on the result.
 
 use berth_types::units::approx_duration;
-use berth_types::{JobId, NodeId};
+use berth_types::{CheckpointRecord, JobId, NodeId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -194,7 +194,8 @@ impl State {
         let attempt = job.attempt.as_ref()?;
         let checkpoint = reachable_checkpoints(self, job).next();
         // The newest checkpoint, if any, is reachable, so only the current attempt's unsaved work is lost.
-        if checkpoint == job.checkpoints.first() {
+        let key = |record: &CheckpointRecord| record.key(job.id);
+        if checkpoint.map(key) >= job.checkpoints.first().map(key) {
             return Some(match self.accounts.get(&job.id) {
                 Some(account) => account.restart_cost_ms(now_ms),
                 None => now_ms.saturating_sub(attempt.started_ms),

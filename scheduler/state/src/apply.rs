@@ -195,6 +195,7 @@ impl Transition<'_> {
                 .scale_job(*job, *group, *min_workers..=*max_workers, user)
                 .into(),
             Command::RecordCopy { node, note } => self.record_checkpoint_copy(*node, note).into(),
+            Command::UpdateStore(job, update) => self.update_store(*job, update).into(),
             Command::ChangePolicy(order) => self.change_policy(order).into(),
             Command::DemotePolicy { serial, reason } => self.demote_policy(*serial, reason).into(),
             Command::Speculate(order) => self.speculate(order).into(),

@@ -16,6 +16,7 @@ mod finished;
 mod gang;
 mod generations;
 mod health;
+mod job_stores;
 mod keys;
 mod ledger;
 mod nodes;
@@ -92,6 +93,7 @@ impl State {
         queues::check(self, &mut report);
         teams::check(self, &rebuilt, &mut report);
         copies::check(self, &mut report);
+        job_stores::check(self, &mut report);
         rollout::check(self, &mut report);
         speculation::check(self, &mut report);
         if report.violations.is_empty() {

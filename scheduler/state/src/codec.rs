@@ -43,7 +43,7 @@ pub const MAX_COMMANDS: usize = 65_536;
 /// An initial buffer size that fits most commands.
 const TYPICAL_COMMAND_BYTES: usize = 512;
 /// The number of command variants that this binary knows.
-const COMMAND_COUNT: u32 = 56;
+const COMMAND_COUNT: u32 = 57;
 
 /// A decoding error. The `what` fields name the kind of record.
 #[derive(Debug, Error)]

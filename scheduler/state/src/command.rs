@@ -22,6 +22,7 @@ use berth_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::StoreUpdate;
 use crate::operations::OperationStep;
 
 /// Identifies who proposed an entry, so that the proposer finds the callers that wait for it.
@@ -299,6 +300,8 @@ pub enum Command {
     /// Records that other jobs backfill ahead of these pending jobs by predicted runtimes. Each job comes with its
     /// predicted wait in milliseconds.
     OpenBackfillWindows(Vec<(JobId, u64)>),
+    /// Records a step of a job's checkpoints on their way into its object store.
+    UpdateStore(JobId, StoreUpdate),
 }
 
 /// A step in a node's lifecycle. Stored in the log, so variants are append-only.
@@ -552,7 +555,9 @@ impl Command {
             | Command::RecordTurns(_)
             | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
             Command::RenewWindows | Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
-            Command::RecordOperation(_) | Command::OpenBackfillWindows(_) => RELEASE_0_5,
+            Command::RecordOperation(_)
+            | Command::OpenBackfillWindows(_)
+            | Command::UpdateStore(..) => RELEASE_0_5,
         }
     }
 }

@@ -11,6 +11,7 @@
 //!
 //! - The same log gives the same state on every master: `apply` uses integers, counters and the leader's timestamps.
 //! - A job's epoch only grows. Completion, checkpoints and progress of an older epoch change nothing.
+//! - A job's durable checkpoints only advance, by epoch and step, and it has one upload at a time.
 //! - Evictions and the starts that they enable are accepted together or not at all, and checked again when applied.
 //! - A job starts only after its dependencies are met and its image is imported. An array's final state follows from
 //!   those of its elements.

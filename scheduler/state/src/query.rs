@@ -34,7 +34,7 @@ pub use list::{
 pub use models::resolve_gpu_models;
 pub use pods::pod_work;
 pub use queues::{node_reservations, queue_views};
-pub use reason::{blocked_reason, lost_node_reason};
+pub use reason::{blocked_reason, lost_node_reason, store_reason};
 pub use services::routes;
 pub use teams::{site_config, team_usage, team_views};
 pub use uploads::{importers, pending_imports, referenced_uploads};
@@ -55,6 +55,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         attempt,
         node_names,
         checkpoint_locations: state.checkpoint_locations(job.id),
+        durable: state.job_stores.get(&job.id).map(|store| store.status()),
         waits_for: job.waits_for.clone(),
         parameters: job
             .element
@@ -221,6 +222,7 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         ended_ms: Some(finished.ended_ms),
         outcome: Some(finished.outcome),
         checkpoint_locations: finished.checkpoint_locations.clone(),
+        durable: finished.durable.clone(),
         node_names: finished.node_names.iter().cloned().collect(),
         parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
         service: service.map(|service| Box::new(services::view_without_replicas(service))),

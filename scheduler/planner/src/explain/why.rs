@@ -68,6 +68,13 @@ fn explain_placed(
     job_state: JobState,
     attempt: &Attempt,
 ) -> JobExplanation {
+    if let Some((code, text)) = berth_state::query::store_reason(state, job) {
+        return JobExplanation {
+            reason: code.to_owned(),
+            text,
+            ..JobExplanation::default()
+        };
+    }
     if job.awaits_owner() {
         return JobExplanation {
             reason: "OwnerResult".to_owned(),

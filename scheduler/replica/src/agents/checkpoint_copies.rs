@@ -145,7 +145,9 @@ impl Leader<'_> {
                 copies.nodes.len() >= MAX_CHECKPOINT_HOLDERS
                     || copies.holders().any(|holder| holder == node)
             });
-            if !is_listed_or_full && is_registered(state, key) {
+            // A copy that was merged from shards does not have the registered hash.
+            let is_merged = state.checkpoint_shards.contains_key(key);
+            if !is_listed_or_full && !is_merged && is_registered(state, key) {
                 let note = CheckpointCopyUpdate::Copied(*key);
                 proposals.push(Command::RecordCopy { node, note }, None);
             }
@@ -237,7 +239,7 @@ fn under_replicated<'a>(
     let copies = state.checkpoint_copies.get(&key)?;
     let is_present = |id: &&NodeId| state.nodes.get(*id).is_some_and(|node| !node.lost);
     let present = copies.nodes.iter().filter(is_present).count();
-    (present < desired_copies(job)).then_some((record, key))
+    (present < desired_copies(job) && !record.is_durable()).then_some((record, key))
 }
 
 /// Whether no job needs the checkpoint. Copies that a restored master does not know about are kept.
@@ -245,7 +247,16 @@ fn is_obsolete(state: &State, key: &CheckpointKey) -> bool {
     let is_adopted = state.restored.orphans.contains_key(&key.job);
     let is_known =
         state.was_issued(key.job) && (is_adopted || !state.may_be_orphan(key.job, key.epoch));
-    is_known && !is_registered(state, key)
+    let is_uploading = state.job_stores.get(&key.job).is_some_and(|store| {
+        store
+            .pending_uploads()
+            .any(|upload| upload.checkpoint == *key)
+    });
+    // An attempt may be reading its download of a checkpoint that is only in the store.
+    let attempt = state.job(key.job).and_then(|job| job.attempt.as_ref());
+    let is_download = attempt.is_some_and(|attempt| key.epoch < attempt.epoch)
+        && state.durable_record(*key).is_some();
+    is_known && !is_registered(state, key) && !is_uploading && !is_download
 }
 
 /// Whether the checkpoint is among those that its job can resume from.

@@ -19,16 +19,19 @@ use super::readiness::queue_probes;
 use super::session::NodeSession;
 use super::standbys::StandbyTracker;
 use super::task_validity::is_awaited;
+use super::uploads::UploadTracker;
 use super::{orphans, speculation};
 use crate::Effect;
 use crate::launch::{self, LaunchBuilder, task_key};
 use crate::leader::Leader;
+use crate::object_store::awaits_listing;
 use crate::services::GatewayTracker;
 use berth_state::reboot::RebootStage;
 use berth_state::{Job, Node, State};
 
 /// The exit code recorded for a task whose process never started, or has vanished.
 pub(super) const NO_EXIT_CODE: i32 = -1;
+const UNRESUMABLE_REASON: &str = "the node cannot fetch its checkpoint, since its agent is too old, or is run by a user who is not in `object_store.trusted_users`";
 
 impl Leader<'_> {
     /// Recomputes the pending directives of all dirty nodes.
@@ -41,11 +44,12 @@ impl Leader<'_> {
             progress: &agents.progress,
             generations: &agents.generations,
             standbys: &mut agents.standbys,
+            uploads: &mut agents.uploads,
             gateways: &mut self.services.gateways,
             now_ms,
             steady_ms: self.clock.steady_ms,
         };
-        let mut launcher = LaunchBuilder::new(self.state);
+        let mut launcher = LaunchBuilder::new(self.state, self.config.site_store.as_ref());
         for node in std::mem::take(&mut agents.dirty_nodes) {
             let Some(&id) = agents.session_by_node.get(&node) else {
                 continue;
@@ -60,6 +64,9 @@ impl Leader<'_> {
                 agents.dirty_sessions.insert(id);
             }
             never_started.extend(fail_excess_tasks(session, now_ms));
+            for key in std::mem::take(&mut session.unresumable_tasks) {
+                never_started.push(never_started_exit(key, UNRESUMABLE_REASON, now_ms));
+            }
             if !never_started.is_empty() {
                 let reports = agents.pending_reports.entry(node).or_default();
                 reports.extend(never_started);
@@ -160,6 +167,7 @@ struct DirectiveContext<'a> {
     progress: &'a imbl::OrdMap<JobId, (Epoch, JobProgress)>,
     generations: &'a RegroupTracker,
     standbys: &'a mut StandbyTracker,
+    uploads: &'a mut UploadTracker,
     gateways: &'a mut GatewayTracker,
     /// State time, which the log uses too.
     now_ms: u64,
@@ -283,7 +291,9 @@ fn refresh_node(
                 }
             }
             AttemptPhase::Starting | AttemptPhase::Running => {
-                if may_launch {
+                if awaits_listing(state, launcher.site(), job) {
+                    context.uploads.wake(job.id);
+                } else if may_launch {
                     added |= queue_launches(launcher, record, job, attempt, session);
                 }
                 added |= queue_signal_time(state, node, job, attempt, session);
@@ -369,6 +379,10 @@ fn queue_launches(
         }
         if session.tasks.len() >= session.max_tasks as usize {
             session.excess_tasks.push(key);
+            continue;
+        }
+        if !launcher.can_resume_on(job, attempt, node) {
+            session.unresumable_tasks.push(key);
             continue;
         }
         session.tasks.insert(key);

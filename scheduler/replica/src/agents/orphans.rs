@@ -139,7 +139,9 @@ impl Leader<'_> {
             TaskEvent::State(key, TaskInventory::Ended(_)) => {
                 census.is_open() && self.state.may_be_orphan(key.job, key.epoch)
             }
-            TaskEvent::CheckpointVerified { .. } => census.unrecorded.contains_key(&id),
+            TaskEvent::CheckpointVerified { .. } | TaskEvent::ShardVerified(_) => {
+                census.unrecorded.contains_key(&id)
+            }
             _ => false,
         };
         if !must_defer {

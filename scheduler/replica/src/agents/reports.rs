@@ -47,6 +47,9 @@ impl Leader<'_> {
         self.find_orphans(id);
         let missing = self.missing_tasks(id);
         self.process_events(id, inventory.events);
+        if let Some(node) = self.agents.node_of(id) {
+            self.delay_exits(node);
+        }
         for (node, key) in missing {
             // Missing tasks must not be launched while their end is being recorded.
             if let Some(task) = self.state.task_on(node, key)
@@ -144,6 +147,7 @@ impl Leader<'_> {
                     record,
                     trains_on,
                 } => {
+                    self.open_store_from(id, job);
                     let checkpoint = record.key(job);
                     let command = Command::RecordCheckpoint {
                         job,
@@ -173,7 +177,8 @@ impl Leader<'_> {
                         self.proposals.push(command, None);
                     }
                 }
-                TaskEvent::ShardVerified(_) | TaskEvent::UploadEnded(_) => {}
+                TaskEvent::ShardVerified(shard) => self.on_shard_verified(id, shard),
+                TaskEvent::UploadEnded(result) => self.on_upload_ended(id, result),
                 TaskEvent::CopyStore(store) => self.on_copy_store(id, store),
                 TaskEvent::CopyFailed { checkpoint, .. } => self.on_copy_failed(id, checkpoint),
                 TaskEvent::OutputProgress(progress) => self.on_output_progress(id, progress),
@@ -186,7 +191,7 @@ impl Leader<'_> {
     }
 
     /// Whether the attempt has regrouped without this session's node, whose later results then do not count.
-    fn is_regrouped_out(&self, id: u64, job: JobId, epoch: Epoch) -> bool {
+    pub(super) fn is_regrouped_out(&self, id: u64, job: JobId, epoch: Epoch) -> bool {
         let Some(job) = self.state.job(job) else {
             return false;
         };
@@ -292,6 +297,7 @@ impl Leader<'_> {
     /// Proposes what agents reported, as one command per node.
     pub(crate) fn propose_reports(&mut self) {
         self.propose_regroups();
+        self.agents.release_delayed_exits(self.now_ms);
         // An attempt's last progress, metrics and usage count only if logged before its end.
         let agents = &mut *self.agents;
         let tasks = agents.pending_reports.values().flatten();

@@ -37,6 +37,8 @@ pub(super) struct NodeSession {
     pub(super) ended: BTreeSet<TaskKey>,
     /// Tasks that were not launched because of `max_tasks`.
     pub(super) excess_tasks: Vec<TaskKey>,
+    /// Tasks that were not launched because the node cannot fetch their checkpoint.
+    pub(super) unresumable_tasks: Vec<TaskKey>,
     /// Live tasks that must end before the node may be used (again).
     pub(super) stale: BTreeSet<TaskKey>,
     /// Attempts for which the agent has received all its tasks.

@@ -39,10 +39,12 @@ pub(super) fn nodes_to_release<'s>(
     chosen
 }
 
-/// The newest checkpoints of unfinished jobs that are stored on nodes' local disks.
+/// The newest checkpoints of unfinished jobs that are only on nodes' local disks.
 pub(super) struct LocalCheckpoints<'s> {
     state: &'s State,
     newest: Vec<&'s CheckpointCopies>,
+    /// Nodes that an upload needs.
+    uploading: BTreeSet<NodeId>,
     /// Nodes whose disks are going away.
     released: BTreeSet<NodeId>,
 }
@@ -55,17 +57,22 @@ impl<'s> LocalCheckpoints<'s> {
         for (key, copies) in state.checkpoint_copies.iter().rev() {
             if last_job != Some(key.job) {
                 last_job = Some(key.job);
-                newest.push(copies);
+                let store = state.durable_checkpoints(key.job).first();
+                let is_superseded = store.is_some_and(|durable| durable.key(key.job) > *key);
+                if !is_superseded && state.durable_record(*key).is_none() {
+                    newest.push(copies);
+                }
             }
         }
         Self {
             state,
             newest,
+            uploading: state.nodes_with_uploads(),
             released,
         }
     }
 
-    /// Releases a node, unless it has the last copy of a job's newest checkpoint.
+    /// Releases a node, unless an upload needs it or it has the last copy of a job's newest checkpoint.
     pub(super) fn try_release(&mut self, node: &Node) -> bool {
         let keeps_its_copy = |other: NodeId| {
             let record = self.state.nodes.get(&other);
@@ -76,7 +83,8 @@ impl<'s> LocalCheckpoints<'s> {
             copies.holders().any(|holder| holder == node.id)
                 && !copies.holders().any(keeps_its_copy)
         };
-        let can_release = !self.newest.iter().any(has_last_copy);
+        let can_release =
+            !self.uploading.contains(&node.id) && !self.newest.iter().any(has_last_copy);
         if can_release {
             self.released.insert(node.id);
         }

@@ -1,5 +1,5 @@
 //! Checks that an attempt has all its ranks, in order and in the sizes that its groups allow. At least one task is
-//! live, unless the attempt waits for the result of its pods' owner.
+//! live, unless the attempt waits for the result of its pods' owner or for its last upload.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         check_groups(job, attempt, report);
 
         let live = state.has_live_copy(*id) || attempt.tasks.iter().any(is_live);
-        report.expect(live || job.awaits_owner(), "ATTEMPT_OVER", || {
+        let waits = job.awaits_owner() || state.awaits_upload(job);
+        report.expect(live || waits, "ATTEMPT_OVER", || {
             format!("every task of job {id} is gone but its attempt is not over")
         });
         let mut tasks = attempt.tasks.iter();

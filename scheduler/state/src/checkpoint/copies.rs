@@ -50,14 +50,33 @@ pub fn reachable_checkpoints<'a>(
 ) -> impl Iterator<Item = &'a CheckpointRecord> {
     let is_lost = |id: NodeId| state.nodes.get(&id).is_some_and(|node| node.lost);
     let is_reachable = move |record: &&CheckpointRecord| {
-        let Some(copies) = state.checkpoint_copies.get(&record.key(job.id)) else {
+        let key = record.key(job.id);
+        if state.durable_record(key).is_some() {
+            return true;
+        }
+        if state.checkpoint_shards.contains_key(&key) {
+            return is_on_present_nodes(state, key);
+        }
+        let Some(copies) = state.checkpoint_copies.get(&key) else {
             return true;
         };
         let is_node_local =
             !job.spec.checkpoint.has_shared_dir() && copies.holders().next().is_some();
         !is_node_local || !copies.holders().all(is_lost)
     };
-    job.checkpoints.iter().filter(is_reachable)
+    state
+        .known_checkpoints(job)
+        .into_iter()
+        .filter(is_reachable)
+}
+
+/// True if nodes that are not lost have a copy of the checkpoint, or all of its shards.
+pub fn is_on_present_nodes(state: &State, key: CheckpointKey) -> bool {
+    if let Some(set) = state.checkpoint_shards.get(&key) {
+        return set.is_complete() && state.are_shards_present(&set.shards);
+    }
+    let copies = state.checkpoint_copies.get(&key);
+    copies.is_some_and(|copies| copies.holders().any(|node| state.is_node_present(node)))
 }
 
 /// Returns the nodes from which `reader` can fetch these checkpoints, those in its rack first. Lost nodes are left out,

@@ -76,9 +76,24 @@ pub(super) fn job_reason(
     with_code(code, text.to_owned())
 }
 
+/// Returns the reason of a placed job that waits for its object store.
+pub fn store_reason(state: &State, job: &Job) -> Option<(&'static str, String)> {
+    let store = state.job_stores.get(&job.id)?;
+    if state.awaits_upload(job) {
+        let text = "it has succeeded, and waits for the upload of its last checkpoint";
+        return Some(("StageOut", text.to_owned()));
+    }
+    if job.task_counts.assigned > 0 && store.is_failing && state.is_store_unlisted(job.id) {
+        let text = "the cluster was restored, and its checkpoints cannot be listed yet";
+        return Some(("StoreUnavailable", text.to_owned()));
+    }
+    None
+}
+
 /// Returns the reason of a job that has an attempt; empty if it starts or runs normally.
 fn attempt_reason(state: &State, job: &Job, phase: &AttemptPhase) -> (&'static str, String) {
     match phase {
+        _ if let Some(reason) = store_reason(state, job) => reason,
         _ if job.awaits_owner() => (
             "OwnerResult",
             "its pods have ended; it waits for their owner's result".to_owned(),

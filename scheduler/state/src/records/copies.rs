@@ -1,6 +1,7 @@
 //! Tracks which nodes have a checkpoint on their local disks.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use berth_types::{CheckpointKey, CheckpointLocations, Epoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -24,19 +25,23 @@ impl CheckpointCopies {
     }
 }
 
+/// The keys of all of a job's checkpoints.
+pub(super) fn checkpoint_range(job: JobId) -> RangeInclusive<CheckpointKey> {
+    let key = |epoch, step| CheckpointKey {
+        job,
+        epoch: Epoch(epoch),
+        step,
+    };
+    key(0, 0)..=key(u32::MAX, u64::MAX)
+}
+
 impl State {
     /// Returns the copies of a job's checkpoints, oldest first. A job that checkpoints to shared storage has none.
     pub fn copies_of(
         &self,
         job: JobId,
     ) -> impl Iterator<Item = (&CheckpointKey, &CheckpointCopies)> {
-        let key = |epoch, step| CheckpointKey {
-            job,
-            epoch: Epoch(epoch),
-            step,
-        };
-        self.checkpoint_copies
-            .range(key(0, 0)..=key(u32::MAX, u64::MAX))
+        self.checkpoint_copies.range(checkpoint_range(job))
     }
 
     /// Returns the locations of a job's checkpoints for display, newest first.

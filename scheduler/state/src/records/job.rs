@@ -7,8 +7,8 @@ use std::sync::Arc;
 use berth_types::metric_series::JobMetricSeries;
 use berth_types::{
     ArrayElement, Attempt, AttemptEnd, AttemptPhase, BorrowedGpus, CheckpointLocations,
-    CheckpointRecord, Epoch, FinalOutcome, GoodputLedger, JobDependency, JobId, JobProgress,
-    JobSpec, JobState, NodeId, PastAttempt, Rank, TaskPhase, TaskPlacement,
+    CheckpointRecord, DurableStatus, Epoch, FinalOutcome, GoodputLedger, JobDependency, JobId,
+    JobProgress, JobSpec, JobState, NodeId, PastAttempt, Rank, TaskPhase, TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
 
@@ -183,6 +183,9 @@ pub struct FinishedJob {
     /// The nodes that wrote the job's checkpoints to their local disks. Copies are deleted when the job ends.
     #[serde(default, rename = "places")]
     pub checkpoint_locations: Vec<CheckpointLocations>,
+    /// The job's store as of its end. One or two uploads may have followed.
+    #[serde(default)]
+    pub durable: Option<Box<DurableStatus>>,
 }
 
 impl TaskCounts {

@@ -18,6 +18,7 @@ mod event;
 mod indexes;
 mod job;
 mod job_indexes;
+mod job_store;
 mod kind;
 mod learned_state;
 mod node;
@@ -34,6 +35,7 @@ mod roles;
 mod rollout;
 mod service;
 mod shape;
+mod shards;
 mod sharing;
 mod speculation;
 mod submission_marks;
@@ -74,6 +76,7 @@ pub use indexes::{EntryChanges, NodeTotals, StateIndexes};
 pub use job::{
     FencingWait, FinishedJob, Job, MAX_PAST_ATTEMPTS, NominatedPlacement, PendingKey, TaskCounts,
 };
+pub use job_store::{CheckpointUpload, EndedJob, JobStore, MAX_DURABLE_CHECKPOINTS, StoreUpdate};
 pub use kind::JobKind;
 pub use learned_state::{LearnedState, MAX_LEARNED_ENTRY_BYTES};
 pub use node::{GpuUse, Node, RESTORE_GRACE_MS};
@@ -88,6 +91,8 @@ pub use rollout::PolicyRollout;
 pub(crate) use service::replica_spec;
 pub use service::{ReplicaStatus, ServiceStatus};
 pub use shape::NodeShape;
+pub(crate) use shards::{MAX_INCOMPLETE_SETS, MAX_SHARDS};
+pub use shards::{NodeShard, ShardSet};
 pub use speculation::{CopyRole, SpeculativeCopy};
 pub use submission_marks::SubmissionMarks;
 pub use summary::{JobConcern, JobSummary, NodeSummary};
@@ -256,6 +261,12 @@ pub struct State {
     /// For users whose jobs have outlasted their `expected`: the recent mean of runtime over estimate, in percent.
     #[serde(default, with = "persistent::map")]
     pub overrun_percent: OrdMap<String, u64>,
+    /// The directories of jobs in object stores.
+    #[serde(default, with = "persistent::map")]
+    pub job_stores: OrdMap<JobId, Arc<JobStore>>,
+    /// The checkpoints that are spread over several nodes' local disks.
+    #[serde(default, with = "persistent::map")]
+    pub checkpoint_shards: OrdMap<CheckpointKey, Arc<ShardSet>>,
 
     // Derived from the stored fields: `apply` updates these, and `rebuild_derived` computes them for a snapshot.
     /// Jobs that wait for resources, in queue order.
@@ -414,7 +425,12 @@ impl State {
 
     /// The epoch of a job's next attempt; `None` if there is none left.
     pub fn next_epoch(&self, job: &Job) -> Option<Epoch> {
-        job.epoch.0.max(self.epoch_floor).checked_add(1).map(Epoch)
+        let mut last = job.epoch.0.max(self.epoch_floor);
+        // An earlier restore of the same backup may have stored checkpoints of later epochs.
+        if let Some(newest) = self.job_stores.get(&job.id).and_then(|store| store.newest) {
+            last = last.max(newest.epoch.0);
+        }
+        last.checked_add(1).map(Epoch)
     }
 
     /// True once every master keeps a ledger.

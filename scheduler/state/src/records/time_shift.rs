@@ -205,6 +205,11 @@ impl State {
             shift.apply(&mut wait.since_ms);
             shift.apply(&mut wait.until_ms);
         });
+        for_each_value(&mut self.job_stores, |store| {
+            if let Some(ended) = &mut Arc::make_mut(store).ended {
+                shift.apply(&mut ended.at_ms);
+            }
+        });
         for_each_value(&mut self.accounts, |account| {
             Arc::make_mut(account).shift(shift);
         });

@@ -107,6 +107,7 @@ impl RunDigest {
             | Command::RecordOrphans(..)
             | Command::WithdrawEviction { .. }
             | Command::RecordCopy { .. }
+            | Command::UpdateStore(..)
             | Command::RecordPace { .. }
             | Command::RecordStraggling { .. }
             | Command::ChangePolicy { .. }

@@ -93,6 +93,7 @@ impl Transition<'_> {
 
     /// Drops the locations of checkpoints that the job no longer has.
     pub(in crate::apply) fn prune_checkpoint_copies(&mut self, id: JobId) {
+        self.prune_shards(id);
         let job = self.state.job(id);
         let is_gone = |key: &CheckpointKey| {
             job.is_none_or(|job| job.checkpoints.iter().all(|kept| kept.key(id) != *key))

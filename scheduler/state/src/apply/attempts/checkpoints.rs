@@ -4,12 +4,13 @@
 //! may arrive after the last exit status, and dropping it would only lose work. Once a newer epoch exists, checkpoints
 //! of older ones are rejected.
 
-use berth_types::{AttemptEnd, CheckpointRecord, Epoch, JobId, JobProgress};
+use berth_types::{AttemptEnd, CheckpointKey, CheckpointRecord, Epoch, JobId, JobProgress};
 
 use super::completion::EXIT_REQUEUE;
-use crate::Job;
 use crate::apply::transition::{Transition, truncate_reason};
 use crate::apply::{CommandResult, Rejection};
+use crate::checkpoint::copies::reachable_checkpoints;
+use crate::{Job, State};
 
 /// Caps the checkpoints in a job's record, regardless of `checkpoint.keep`.
 const MAX_CHECKPOINTS: usize = 16;
@@ -33,21 +34,19 @@ impl Transition<'_> {
         trains_on: bool,
     ) -> Result<(), Rejection> {
         let job = self.require_job(id)?;
-        if record.epoch != job.epoch {
-            let epoch = record.epoch;
-            return Err(Rejection::StaleEpoch { job: id, epoch });
-        }
-        if let Some(problem) = checkpoint_error(record) {
-            return Err(Rejection::BadCheckpoint {
-                job: id,
-                what: problem,
-            });
-        }
+        check_checkpoint(job, record)?;
         if job.checkpoints.contains(record) {
             return Ok(());
         }
 
         let progress = job.progress.as_deref().copied();
+        // A whole checkpoint replaces the shards of its step.
+        let key = record.key(id);
+        if let Some(set) = self.state.checkpoint_shards.get(&key)
+            && set.merged_record().as_ref() != Some(record)
+        {
+            self.state.checkpoint_shards.remove(&key);
+        }
         if let Some(job) = self.state.job_mut(id) {
             insert_checkpoint(job, record);
         }
@@ -96,17 +95,30 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         let job = self.require_job(id)?;
         let is_target = |c: &CheckpointRecord| c.epoch == epoch && c.step == step;
-        let Some(index) = job.checkpoints.iter().position(is_target) else {
+        let key = CheckpointKey {
+            job: id,
+            epoch,
+            step,
+        };
+        let mut known = self.state.known_checkpoints(job);
+        if !known.iter().any(|record| is_target(record)) {
             return Err(Rejection::NoSuchCheckpoint {
                 job: id,
                 epoch,
                 step,
             });
-        };
-        let fallback = job.checkpoints.get(index + 1).map(|c| c.step);
+        }
+        if self.state.job_stores.contains_key(&id) {
+            known = reachable_checkpoints(self.state, job).collect();
+        }
+        let fallback = known.iter().find(|c| c.key(id) < key).map(|c| c.step);
+        if let Some(store) = self.state.job_store_mut(id) {
+            store.checkpoints.retain(|record| !is_target(record));
+            store.upload.take_if(|upload| upload.checkpoint == key);
+        }
         let mut falls_back = false;
         if let Some(job) = self.state.job_mut(id) {
-            job.checkpoints.remove(index);
+            job.checkpoints.retain(|record| !is_target(record));
             // The agent falls back to the next older one by itself; the record follows it.
             if let Some(attempt) = &mut job.attempt
                 && attempt.epoch > epoch
@@ -163,7 +175,7 @@ impl Transition<'_> {
             && self.state.cluster_version >= DISCARD_BAD_SINCE
             && let Some(job) = self.state.job(id)
             && !job.has_failed_warm()
-            && let Some(&CheckpointRecord { epoch, step, .. }) = useless_checkpoint(job)
+            && let Some(&CheckpointRecord { epoch, step, .. }) = useless_checkpoint(self.state, job)
         {
             // Cannot fail, since the checkpoint was found above.
             let _ = self.reject_checkpoint(id, epoch, step, "starts from it fail at once");
@@ -195,15 +207,20 @@ impl Transition<'_> {
     }
 }
 
+pub(super) fn kept_count(job: &Job) -> usize {
+    let keep = usize::try_from(job.spec.checkpoint.keep).unwrap_or(MAX_CHECKPOINTS);
+    keep.clamp(1, MAX_CHECKPOINTS)
+}
+
 /// Inserts or replaces a checkpoint, newest first, and drops those beyond `checkpoint.keep`.
 fn insert_checkpoint(job: &mut Job, record: &CheckpointRecord) {
-    let keep = usize::try_from(job.spec.checkpoint.keep).unwrap_or(MAX_CHECKPOINTS);
+    let keep = kept_count(job);
     let sort_key = |checkpoint: &CheckpointRecord| (checkpoint.epoch, checkpoint.step);
     let registered = &mut job.checkpoints;
     registered.retain(|other| sort_key(other) != sort_key(record));
     let index = registered.partition_point(|other| sort_key(other) > sort_key(record));
     registered.insert(index, record.clone());
-    registered.truncate(keep.clamp(1, MAX_CHECKPOINTS));
+    registered.truncate(keep);
     registered.shrink_to_fit();
 }
 
@@ -217,18 +234,19 @@ fn take_resumed_step(job: &mut Job) -> Option<u64> {
 
 /// The checkpoint to blame for the failure of the job's last attempt. One that is much smaller than its predecessor is
 /// blamed at once, and any other after repeated failed starts.
-fn useless_checkpoint(job: &Job) -> Option<&CheckpointRecord> {
+fn useless_checkpoint<'a>(state: &'a State, job: &'a Job) -> Option<&'a CheckpointRecord> {
     let last = job.past.last()?;
     let step = last.resumed_step?;
     let ran_ms = last.ended_ms.saturating_sub(last.started_ms);
-    let has_checkpointed = job.checkpoints.first()?.epoch == last.epoch;
+    let known = state.known_checkpoints(job);
+    let has_checkpointed = known.first()?.epoch == last.epoch;
     let progress = job.progress.as_deref();
     let has_progressed = progress.is_some_and(|progress| progress.step > step);
     if has_checkpointed || has_progressed || ran_ms >= EARLY_FAILURE_MS {
         return None;
     }
 
-    let mut candidates = job.checkpoints.iter();
+    let mut candidates = known.into_iter();
     let record = candidates.find(|record| record.step == step)?;
     if record.bytes == 0 {
         return Some(record);
@@ -242,7 +260,19 @@ fn useless_checkpoint(job: &Job) -> Option<&CheckpointRecord> {
     (is_small || failed_starts.count() >= MAX_FAILED_STARTS).then_some(record)
 }
 
-fn checkpoint_error(record: &CheckpointRecord) -> Option<&'static str> {
+/// Refuses a malformed record, or one of a superseded attempt.
+pub(super) fn check_checkpoint(job: &Job, record: &CheckpointRecord) -> Result<(), Rejection> {
+    if record.epoch != job.epoch {
+        let epoch = record.epoch;
+        return Err(Rejection::StaleEpoch { job: job.id, epoch });
+    }
+    match checkpoint_error(record) {
+        Some(what) => Err(Rejection::BadCheckpoint { job: job.id, what }),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn checkpoint_error(record: &CheckpointRecord) -> Option<&'static str> {
     if record.epoch == Epoch(0) {
         Some("it has no epoch")
     } else if record.path.is_empty() || record.path.len() > MAX_PATH_BYTES {

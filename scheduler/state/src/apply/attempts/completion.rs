@@ -96,6 +96,19 @@ fn natural_end(state: &State, job: &Job) -> Option<AttemptEnd> {
         .or(job.failure())
 }
 
+/// True if completing an attempt whose tasks have all ended would finish its job as a success.
+pub(super) fn has_succeeded(state: &State, job: &Job) -> bool {
+    let Some(attempt) = &job.attempt else {
+        return false;
+    };
+    let end = match &attempt.phase {
+        AttemptPhase::Stopping(end) => Some(end.clone()),
+        AttemptPhase::Starting | AttemptPhase::Running => natural_end(state, job),
+    };
+    let resumes = ended_after_signal(job, attempt) && resumes_after_limit(job);
+    matches!(end, None | Some(AttemptEnd::Completed)) && job.kind().runs_to_completion() && !resumes
+}
+
 /// Releases an attempt's leased ports.
 fn release_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
     let first = attempt.tasks.first().map(|t| t.placement.node);
@@ -170,7 +183,7 @@ fn count_node_fault(job: &mut Job, end: &AttemptEnd, cluster_version: u32) -> No
         pause_ms = exponential_ms(START_FAULT_PAUSE_MS, job.start_faults);
         job.start_faults = job.start_faults.saturating_add(1);
         // The job's checkpoints may be only temporarily unreachable, so keep retrying.
-        if !job.checkpoints.is_empty() {
+        if !job.checkpoints.is_empty() || durable_count > 0 {
             return NodeFaultVerdict::Retry { pause_ms };
         }
     }
@@ -291,6 +304,7 @@ impl Transition<'_> {
         let restarts_at_once = version >= IMMEDIATE_RESTART_SINCE;
         let detects_loops = version >= REQUEUE_HOLD_SINCE;
         self.on_replica_stopped(id, end, &reason);
+        let durable_count = self.state.durable_checkpoints(id).len();
         let job = self.state.job_mut(id)?;
         let restart = job.spec.restart.clone();
         let retry = |pause_ms: u64, reason: String| NextAction::Queue {
@@ -312,11 +326,10 @@ impl Transition<'_> {
             }
             AttemptEnd::Failed { code, .. } if requests_requeue(job, *code) => {
                 job.requeues += 1;
-                let times = if detects_loops {
-                    count_short_runs(job)
-                } else {
-                    0
-                };
+                let mut times = 0;
+                if detects_loops {
+                    times = count_short_runs(job);
+                }
                 if times >= MAX_SHORT_RUNS {
                     return Some(NextAction::Hold(format!(
                         "{reason}; it did so {times} times in a row within its first seconds"

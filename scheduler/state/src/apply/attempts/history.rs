@@ -18,6 +18,7 @@ impl Transition<'_> {
     ) {
         self.drop_nomination(id);
         self.drop_orphan(id);
+        let durable = self.detach_store(id);
         let (kind, verb) = outcome.event();
         let text = format!("{verb}: {reason}");
         self.job_event(kind, id, &text);
@@ -71,6 +72,7 @@ impl Transition<'_> {
             node_names,
             ledger,
             checkpoint_locations: locations,
+            durable,
         });
     }
 

@@ -73,6 +73,7 @@ impl Transition<'_> {
         let freed_milligpu = 0;
         state.adjust_queue_usage(start.job, milligpu_of(&start.placements), freed_milligpu);
         self.emit_start_events(start, resumed_step, old_size);
+        self.prune_shards(start.job);
         self.record_gpu_sharing(start);
         self.fit_to_deadline(start.job);
         self.begin_script(start.job);
@@ -150,7 +151,8 @@ impl Transition<'_> {
         let job = self.state.job(id);
         let has_result = job.is_some_and(|job| self.state.has_result(job));
         // An external stop does not override a result that the attempt already has.
-        if has_result && is_external_stop(&end) {
+        let is_held = job.is_some_and(|job| self.state.awaits_upload(job));
+        if is_held || (has_result && is_external_stop(&end)) {
             return;
         }
         self.stop_tasks(id, end);
@@ -237,6 +239,9 @@ impl Transition<'_> {
         } else if job.kind() == JobKind::Service {
             self.emit_cancelling_event(id, user);
             self.stop_service(id, FinalOutcome::Cancelled, reason());
+        } else if self.state.awaits_upload(job) {
+            // The job has succeeded, so this only ends its wait.
+            self.complete_attempt(id);
         } else if let Some(attempt) = &job.attempt {
             let is_already_ending = match attempt.phase {
                 AttemptPhase::Stopping(AttemptEnd::Cancelled) => true,

@@ -358,7 +358,7 @@ impl Transition<'_> {
             // If only some pods have succeeded, their Kubernetes owner has until the time limit to decide the result.
             let awaits_owner =
                 job.awaits_owner() && job.deadline_ms().is_none_or(|ms| self.now() < ms);
-            if !self.state.has_live_copy(id) && !awaits_owner {
+            if !self.state.has_live_copy(id) && !awaits_owner && !self.hold_for_upload(id) {
                 self.complete_attempt(id);
             }
         } else if attempt.phase == AttemptPhase::Starting && job.task_counts.assigned == 0 {

@@ -68,6 +68,7 @@ mod tests {
                 node_names: Vec::new(),
                 ledger: None,
                 checkpoint_locations: Vec::new(),
+                durable: None,
             }],
             ..ApplyOutput::default()
         }
