@@ -352,6 +352,8 @@ pub(super) struct LaunchBuilder<'a> {
     site: Option<&'a SiteStore>,
     /// The access to each job's store, if all of its nodes may use it.
     upload_access: RefCell<BTreeMap<JobId, Option<StoreAccess>>>,
+    /// The stores of each world's first launch, with its node.
+    stores: BTreeMap<(JobId, RankScope), (NodeId, Arc<TaskStores>)>,
     layouts: BTreeMap<(JobId, RankScope), WorldLayout>,
     /// The checkpoint holders for the last job and node. One entry suffices, since a node's tasks are built
     /// consecutively.
@@ -364,6 +366,7 @@ impl<'a> LaunchBuilder<'a> {
             state,
             site,
             upload_access: RefCell::default(),
+            stores: BTreeMap::new(),
             layouts: BTreeMap::new(),
             holders: None,
         }
@@ -393,7 +396,7 @@ impl<'a> LaunchBuilder<'a> {
         };
         self.holders = Some((job.id, reader, Arc::clone(&holders)));
         let mut launch = build_launch(state, layout, job, attempt, task, holders);
-        self.add_checkpoint_stores(job, reader, &mut launch);
+        self.add_shared_stores(job, world, reader, &mut launch);
         launch
     }
 

@@ -225,12 +225,10 @@ fn admit_to_queue(
 /// Rejects a job whose inherited checkpoint is on a lost node: it would start afresh and overwrite the earlier run's
 /// files. Shards can be inherited only once they are uploaded.
 fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
-    for job in spec
-        .checkpoint
-        .inherits
-        .iter()
-        .flat_map(|inherits| &inherits.from_jobs)
-    {
+    let Some(inherits) = &spec.checkpoint.inherits else {
+        return Ok(());
+    };
+    for job in &inherits.from_jobs {
         if let Some(last) = state.next_upload(*job)
             && last.is_sharded()
             && state.are_shards_present(&last.shards)

@@ -194,8 +194,7 @@ impl Transition<'_> {
             } => self
                 .scale_job(*job, *group, *min_workers..=*max_workers, user)
                 .into(),
-            Command::RecordCopy { node, note } => self.record_checkpoint_copy(*node, note).into(),
-            Command::UpdateStore(job, update) => self.update_store(*job, update).into(),
+            Command::RecordCopy { .. } | Command::UpdateStore(..) => self.dispatch_copies(command),
             Command::ChangePolicy(order) => self.change_policy(order).into(),
             Command::DemotePolicy { serial, reason } => self.demote_policy(*serial, reason).into(),
             Command::Speculate(order) => self.speculate(order).into(),
@@ -222,6 +221,14 @@ impl Transition<'_> {
             Command::OpenBackfillWindows(jobs) => self.open_backfill_windows(jobs),
             Command::RecordNotes(entries) => self.record_learned_state(entries),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
+        }
+    }
+
+    fn dispatch_copies(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::RecordCopy { node, note } => self.record_checkpoint_copy(*node, note).into(),
+            Command::UpdateStore(job, update) => self.update_store(*job, update).into(),
+            _ => CommandResult::Done,
         }
     }
 

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{DurableCopy, LaunchTask, ResumeSource, ShardHolder, TaskStores};
+use berth_agent_protocol::{DurableCopy, LaunchTask, ResumeSource, ShardHolder};
 use berth_state::checkpoint::copies::{is_on_present_nodes, reachable_checkpoints};
 use berth_state::{Job, Node, State};
 use berth_types::{Attempt, CheckpointKey, CheckpointRecord, NodeId, StoreAccess, StoreUrl};
 
 use super::LaunchBuilder;
+use super::world::RankScope;
 use crate::object_store::{checkpoint_access, may_use_store, store_dir, store_location};
 
 /// The checkpoints that an attempt's tasks try, in order.
@@ -53,6 +54,30 @@ impl LaunchBuilder<'_> {
             .is_none_or(|copy| self.may_use(node.id, &copy.access))
     }
 
+    /// Like `add_checkpoint_stores`, but nodes with equal rights share one list, which may have a shard for every task.
+    pub(super) fn add_shared_stores(
+        &mut self,
+        job: &Job,
+        world: RankScope,
+        node: NodeId,
+        launch: &mut LaunchTask,
+    ) {
+        let state = self.state;
+        let admission = |id: NodeId| state.nodes.get(&id).map(|node| &node.spec.admission);
+        if let Some((first, stores)) = self.stores.get(&(job.id, world))
+            && admission(*first) == admission(node)
+        {
+            launch.stores = Some(Arc::clone(stores));
+            return;
+        }
+        self.add_checkpoint_stores(job, node, launch);
+        if let Some(stores) = &launch.stores {
+            self.stores
+                .entry((job.id, world))
+                .or_insert((node, Arc::clone(stores)));
+        }
+    }
+
     /// Adds the job's checkpoints to the stores of a launch on `node`.
     pub(super) fn add_checkpoint_stores(&self, job: &Job, node: NodeId, launch: &mut LaunchTask) {
         let durable_checkpoints = self.can_upload_all(job, node);
@@ -72,7 +97,7 @@ impl LaunchBuilder<'_> {
             }
         }
         if durable_checkpoints || !resume_sources.is_empty() {
-            let stores: &mut TaskStores = Arc::make_mut(launch.stores.get_or_insert_default());
+            let stores = Arc::make_mut(launch.stores.get_or_insert_default());
             stores.durable_checkpoints = durable_checkpoints;
             stores.resume_sources = resume_sources;
         }

@@ -96,7 +96,8 @@ impl<'s> LocalCheckpoints<'s> {
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::{CheckpointKey, Epoch, JobId, NodeSpec};
+    use berth_state::{CheckpointUpload, JobStore, NodeShard};
+    use berth_types::{CheckpointKey, CheckpointShard, Epoch, JobId, NodeSpec, StoreUrl};
 
     use super::*;
 
@@ -130,6 +131,32 @@ mod tests {
             .values()
             .filter(|node| checkpoints.try_release(node));
         nodes.map(|node| node.id.0).collect()
+    }
+
+    #[test]
+    fn open_upload_keeps_its_node_and_durable_checkpoint_frees_all() {
+        let mut state = state(&[(2, &[1, 2])]);
+        let record = berth_fixtures::checkpoint(Epoch(1), 2, "s3://lab/job/step");
+        let shard = CheckpointShard {
+            index: 0,
+            count: 1,
+            record: record.clone(),
+        };
+        let mut store = JobStore::new(StoreUrl::parse("s3://lab/job").unwrap());
+        store.upload = Some(CheckpointUpload {
+            checkpoint: record.key(JobId(1)),
+            shards: vec![NodeShard {
+                node: NodeId(1),
+                shard,
+            }],
+        });
+        state.job_stores.insert(JobId(1), Arc::new(store.clone()));
+        assert_eq!(released_nodes(&state), [2, 3]);
+
+        store.upload = None;
+        store.checkpoints.push(record);
+        state.job_stores.insert(JobId(1), Arc::new(store));
+        assert_eq!(released_nodes(&state), [1, 2, 3]);
     }
 
     #[test]

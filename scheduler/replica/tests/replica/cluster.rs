@@ -12,11 +12,12 @@ pub(crate) use berth_fixtures::{task_key, uuid_v7};
 use berth_planner::policy::{NodePool, Policy, ProposedBundle};
 use berth_planner::{BackfillMode, ClusterSnapshot, PlanLimits, PolicyAction, Proposal};
 use berth_raft::{Membership, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_replica::object_store::{SiteStore, StoreRequest};
 use berth_replica::{
     Bootstrap, Effect, Input, PeerMessage, PoolConfig, PreparedRead, ProviderRequest, Replica,
     ReplicaConfig,
 };
-use berth_state::{PendingKey, State, codec};
+use berth_state::{FinishedJob, PendingKey, State, codec};
 use berth_types::{
     ApiError, CheckpointRecord, Epoch, JobId, JobSpec, JobView, MasterId, MasterInfo, NodeDrain,
     NodeSpec, TaskInventory, TaskKey,
@@ -94,6 +95,11 @@ pub(crate) struct ReplicaCluster {
     pub(crate) policy_pools: Arc<[NodePool]>,
     /// Requests sent to the node provider, with the node's name.
     pub(crate) provider_requests: Vec<(String, ProviderRequest)>,
+    /// Unanswered requests to object stores.
+    pub(crate) store_requests: Vec<StoreRequest>,
+    /// The site's store for masters that restart from now on.
+    pub(crate) site_store: Option<SiteStore>,
+    pub(crate) history: BTreeMap<JobId, FinishedJob>,
     /// Task limit announced by agents that connect from now on.
     pub(crate) max_tasks: u32,
     /// If set, delays large messages between masters.
@@ -221,6 +227,7 @@ impl ReplicaCluster {
                 // A restarted master must not mistake its earlier proposals for its own.
                 proposer: 2_000 + id.0,
                 check_every,
+                site_store: self.site_store.clone(),
                 ..ReplicaConfig::default()
             };
             self.start_master(config, recovered);
@@ -334,7 +341,7 @@ impl ReplicaCluster {
                     self.replies.insert(call, response);
                 }
                 Effect::Read(read) => {
-                    // There is no history here, so reads that need one stay unanswered.
+                    // Reads that need the history stay unanswered.
                     if let Some(held) = &mut self.held_reads {
                         held.push(*read);
                     } else if let Ok(answer) = read.answer() {
@@ -347,9 +354,17 @@ impl ReplicaCluster {
                 Effect::CheckState(state) => self
                     .inputs
                     .push_back((id, Input::StateChecked(state.first_violation()))),
+                Effect::AskStore(request) => self.store_requests.push(*request),
+                Effect::AppendHistory(jobs, _) => self.append_history(jobs),
                 Effect::Stopped(reason) => panic!("replica {id} stopped: {reason}"),
                 _ => {}
             }
+        }
+    }
+
+    fn append_history(&mut self, jobs: Vec<FinishedJob>) {
+        for finished in jobs {
+            self.history.insert(finished.job.id, finished);
         }
     }
 

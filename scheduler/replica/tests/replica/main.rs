@@ -14,6 +14,7 @@ mod consolidation;
 #[cfg(debug_assertions)]
 mod cost;
 mod disk;
+mod durable;
 mod failure_cause;
 mod forwarding;
 mod gangs;

@@ -92,6 +92,20 @@ impl CheckpointUpload {
 }
 
 impl JobStore {
+    pub fn new(url: StoreUrl) -> Self {
+        Self {
+            url,
+            checkpoints: Vec::new(),
+            newest: None,
+            upload: None,
+            is_failing: false,
+            error: String::new(),
+            warned_ms: None,
+            listed_floor: 0,
+            ended: None,
+        }
+    }
+
     pub(crate) fn is_behind(&self, checkpoint: CheckpointKey) -> bool {
         self.newest < Some(checkpoint)
     }

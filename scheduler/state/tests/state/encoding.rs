@@ -27,7 +27,7 @@ use crate::samples::{apply_plan, commands};
 use crate::script::LifecycleScript;
 
 /// The number of variants of `Command`.
-const VARIANT_COUNT: u8 = 56;
+const VARIANT_COUNT: u8 = 57;
 /// The size of a golden entry's version, tag and stamp.
 const HEADER_BYTES: usize = 11;
 

@@ -11,6 +11,7 @@ mod epochs;
 mod health;
 mod interrupted_tasks;
 mod invariants;
+mod job_stores;
 mod keys;
 mod laws;
 mod limits;

@@ -54,9 +54,7 @@ impl RunDigest {
     /// Ignores cluster set-up and bookkeeping, which are not part of the digest.
     fn record_command(&mut self, command: &Command) {
         match command {
-            Command::SubmitJob { spec, .. } => {
-                self.record(&[SUBMIT, StableHasher::hash_bytes(spec.name.as_bytes())]);
-            }
+            Command::SubmitJob { spec, .. } => self.on_submit(&spec.name),
             Command::ApplyPlan { bundles, .. } => {
                 bundles.iter().for_each(|bundle| self.on_bundle(bundle));
             }
@@ -128,6 +126,10 @@ impl RunDigest {
     pub(crate) fn hash(&mut self) -> u64 {
         self.flush();
         self.hasher.value()
+    }
+
+    fn on_submit(&mut self, name: &str) {
+        self.record(&[SUBMIT, StableHasher::hash_bytes(name.as_bytes())]);
     }
 
     fn on_bundle(&mut self, bundle: &PlanBundle) {

@@ -172,7 +172,12 @@ enum NodeFaultVerdict {
 }
 
 /// Counts an end that a node caused, and decides whether the job gets another attempt.
-fn count_node_fault(job: &mut Job, end: &AttemptEnd, cluster_version: u32) -> NodeFaultVerdict {
+fn count_node_fault(
+    job: &mut Job,
+    end: &AttemptEnd,
+    cluster_version: u32,
+    durable_count: usize,
+) -> NodeFaultVerdict {
     if cluster_version >= RELEASE_0_5 && end.is_store_outage() {
         return NodeFaultVerdict::Retry {
             pause_ms: STORE_OUTAGE_PAUSE_MS,
@@ -302,7 +307,6 @@ impl Transition<'_> {
         let reason = self.end_reason(id, end);
         let version = self.state.cluster_version;
         let restarts_at_once = version >= IMMEDIATE_RESTART_SINCE;
-        let detects_loops = version >= REQUEUE_HOLD_SINCE;
         self.on_replica_stopped(id, end, &reason);
         let durable_count = self.state.durable_checkpoints(id).len();
         let job = self.state.job_mut(id)?;
@@ -327,7 +331,7 @@ impl Transition<'_> {
             AttemptEnd::Failed { code, .. } if requests_requeue(job, *code) => {
                 job.requeues += 1;
                 let mut times = 0;
-                if detects_loops {
+                if version >= REQUEUE_HOLD_SINCE {
                     times = count_short_runs(job);
                 }
                 if times >= MAX_SHORT_RUNS {
@@ -356,13 +360,15 @@ impl Transition<'_> {
             }
             AttemptEnd::NotStarted { .. }
             | AttemptEnd::NodeLost { .. }
-            | AttemptEnd::GpuFault { .. } => match count_node_fault(job, end, version) {
-                NodeFaultVerdict::Retry { pause_ms } => retry(pause_ms, reason),
-                NodeFaultVerdict::GiveUp { times } => {
-                    let reason = format!("{reason}; nodes failed it {times} times");
-                    NextAction::Finish(end.outcome(), reason)
+            | AttemptEnd::GpuFault { .. } => {
+                match count_node_fault(job, end, version, durable_count) {
+                    NodeFaultVerdict::Retry { pause_ms } => retry(pause_ms, reason),
+                    NodeFaultVerdict::GiveUp { times } => {
+                        let reason = format!("{reason}; nodes failed it {times} times");
+                        NextAction::Finish(end.outcome(), reason)
+                    }
                 }
-            },
+            }
             AttemptEnd::Evicted { .. } => retry(0, reason),
         })
     }

@@ -87,15 +87,8 @@ impl Transition<'_> {
         let mut inherited = job.checkpoints.clone();
         inherited.retain(|record| record.epoch.0 == 0 && record.is_durable());
         let store = JobStore {
-            url: url.clone(),
             checkpoints: inherited,
-            newest: None,
-            upload: None,
-            is_failing: false,
-            error: String::new(),
-            warned_ms: None,
-            listed_floor: 0,
-            ended: None,
+            ..JobStore::new(url.clone())
         };
         self.state.job_stores.insert(id, Arc::new(store));
         Ok(())

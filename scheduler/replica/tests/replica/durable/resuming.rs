@@ -1,0 +1,159 @@
+//! Where the next attempt finds its checkpoint, also after a restore.
+
+use berth_state::State;
+
+use super::*;
+use crate::cluster::{RESTORE_ID_GAP, exit, terminated};
+
+impl StoreFixture {
+    /// Step 10 is only in the store, and step 20 is being uploaded.
+    fn with_two_steps(workers: u32) -> Self {
+        let mut fixture = Self::start(spec(workers));
+        fixture.write(10);
+        fixture.make_durable(10);
+        fixture.write(20);
+        fixture
+    }
+
+    fn last_launch(&mut self) -> LaunchTask {
+        self.advance(2);
+        self.take_launches().pop().unwrap()
+    }
+
+    fn resumed_step(&mut self) -> Option<u64> {
+        self.cluster.job(JOB).attempt.unwrap().resumed_step
+    }
+
+    /// Restores a backup, after the job's tasks have vanished.
+    fn restore(&mut self, mut backup: State) {
+        backup.restore(RESTORE_ID_GAP);
+        self.cluster.restart_from(&backup, 3);
+        for id in 1..=6 {
+            self.connect(NodeId(id), None);
+        }
+        self.advance(5);
+    }
+}
+
+#[test]
+fn restart_finds_shards_on_their_nodes_and_older_steps_in_the_store() {
+    let mut fixture = StoreFixture::with_two_steps(2);
+    fixture.report_all(exit(1));
+    let launch = fixture.last_launch();
+    assert_eq!(steps(&launch.resume_from), [20, 10]);
+    let stores = launch.stores.unwrap();
+    let sources = &stores.resume_sources;
+    assert_eq!(
+        sources[0].shards[1].node,
+        format!("n{}", fixture.nodes[1].0)
+    );
+    assert_eq!(sources[0].durable, None);
+    assert_eq!(
+        sources[1].durable.as_ref().unwrap().record,
+        fixture.durable_record(1, 10)
+    );
+
+    // The new attempt may still fall back to step 10.
+    let pruning = StoreOperation::Prune {
+        before: Some(key(20)),
+        keep: vec![key(20), key(10)],
+    };
+    assert_eq!(fixture.make_durable(20), pruning);
+
+    let damaged = TaskEvent::CheckpointDamaged {
+        job: JOB,
+        epoch: Epoch(1),
+        step: 20,
+        reason: "wrong hash".into(),
+    };
+    fixture.send_from(fixture.nodes[0], damaged);
+    assert_eq!(fixture.resumed_step(), Some(10));
+    assert_eq!(steps(&fixture.store().checkpoints), [10]);
+
+    // The old attempt can add nothing.
+    fixture.write(30);
+    assert!(fixture.take_orders(0).is_empty());
+}
+
+#[test]
+fn lost_shard_leaves_the_durable_checkpoint() {
+    let mut fixture = StoreFixture::with_two_steps(2);
+    fixture.lose(0);
+    fixture.report(1, terminated());
+    assert_eq!(steps(&fixture.last_launch().resume_from), [10]);
+    assert_eq!(fixture.resumed_step(), Some(10));
+    assert!(fixture.cluster.state().nodes_with_uploads().is_empty());
+}
+
+#[test]
+fn durable_checkpoint_outlives_its_node() {
+    let mut fixture = StoreFixture::with_two_steps(1);
+    fixture.make_durable(20);
+    fixture.lose(0);
+    let launch = fixture.last_launch();
+    assert_eq!(steps(&launch.resume_from), [20]);
+    assert!(launch.stores.unwrap().resume_sources[0].durable.is_some());
+}
+
+#[test]
+fn ranks_agree_on_their_checkpoint_although_a_later_one_is_committed() {
+    let mut fixture = StoreFixture::with_two_steps(1);
+    fixture.end_upload(0, 20, None);
+    fixture.lose(0);
+    assert_eq!(steps(&fixture.last_launch().resume_from), [10]);
+    fixture.commit(20);
+    fixture.change_leader();
+    assert_eq!(steps(&fixture.last_launch().resume_from), [10]);
+}
+
+#[test]
+fn restored_job_waits_for_the_listing_and_resumes_from_it() {
+    let mut fixture = StoreFixture::with_two_steps(1);
+    fixture.restore(fixture.cluster.state().clone());
+    assert!(matches!(
+        fixture.answer(Err(outage())),
+        StoreOperation::List { .. }
+    ));
+    fixture.advance(2);
+    assert_eq!(fixture.cluster.job(JOB).reason, "StoreUnavailable");
+    assert!(fixture.take_launches().is_empty() && fixture.take_orders(0).is_empty());
+
+    let newest = fixture.durable_record(3, 90);
+    fixture.answer(Ok(vec![newest.clone()]));
+    assert_eq!(fixture.last_launch().resume_from[0], newest);
+    assert_eq!(fixture.resumed_step(), Some(90));
+    assert_eq!(fixture.store().checkpoints, [newest]);
+    assert!(fixture.take_orders(0).is_empty(), "step 20 is outdated");
+}
+
+#[test]
+fn second_restore_of_an_early_backup_continues_after_the_first() {
+    let mut fixture = StoreFixture::start(spec(1));
+    fixture.restore(fixture.cluster.state().clone());
+    let newest = fixture.durable_record(1_005, 90);
+    fixture.answer(Ok(vec![newest.clone()]));
+    fixture.advance(3);
+    let launches = fixture.take_launches();
+    assert_eq!(launches[0].key.epoch, Epoch(1_006));
+    assert_eq!(launches[0].resume_from[0], newest);
+}
+
+#[test]
+fn node_without_the_sites_keys_does_not_start_the_job_afresh() {
+    let mut fixture = StoreFixture::with_site_store(gang(1));
+    fixture.write(10);
+    fixture.make_durable(10);
+    // Only an old agent remains.
+    fixture.cluster.add_node(700);
+    fixture.sessions = BTreeMap::from([(NodeId(7), 700)]);
+    fixture.advance(30);
+    assert!(fixture.take_launches().is_empty());
+    let restarts = fixture.cluster.event_texts("job.restarting");
+    assert!(
+        restarts
+            .iter()
+            .any(|text| text.contains("cannot fetch its checkpoint")),
+        "{restarts:?}"
+    );
+    assert_eq!(steps(&fixture.store().checkpoints), [10]);
+}
