@@ -4,15 +4,19 @@
 //! reported (all shards) --> verifying --ok--> verified --recorded in the log--> acknowledged; older ones pruned
 //!        \ --superseded        \ --bad--> refused
 //! ```
-//! Shards from several nodes are combined in a directory that the nodes share.
+//! Shards from several nodes are combined in a directory that the nodes share, or else by the leader: see
+//! [`node_shards`].
+
+mod node_shards;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskKey};
+use berth_types::{CheckpointFile, CheckpointKey, CheckpointRecord, Epoch, JobId, TaskKey};
 
-use crate::core::{AgentCore, job_range};
-use crate::effect::{AgentEffect, TaskMessage};
+use self::node_shards::NodeShards;
+use crate::core::AgentCore;
+use crate::effect::{AgentEffect, PruneOrder, TaskMessage};
 use crate::input::ReportedCheckpoint;
 use crate::notice::DeferredExits;
 
@@ -52,6 +56,8 @@ enum CheckpointPhase {
     Collecting,
     /// The shards come from several nodes, and are being combined in their shared directory.
     Joining,
+    /// The shards stay on the disks of several nodes, and the leader collects their reports.
+    Spread(NodeShards),
     Verifying,
     Verified(CheckpointRecord),
 }
@@ -59,7 +65,10 @@ enum CheckpointPhase {
 impl AttemptCheckpoints {
     pub(crate) fn is_verifying(&self) -> bool {
         let mut pending = self.pending.values();
-        pending.any(|pending| pending.phase == CheckpointPhase::Verifying)
+        pending.any(|pending| match &pending.phase {
+            CheckpointPhase::Spread(shards) => shards.is_verifying(),
+            phase => *phase == CheckpointPhase::Verifying,
+        })
     }
 
     /// Verified checkpoints that the log has not acknowledged, oldest first.
@@ -74,6 +83,7 @@ impl AttemptCheckpoints {
                 }),
                 CheckpointPhase::Collecting
                 | CheckpointPhase::Joining
+                | CheckpointPhase::Spread(_)
                 | CheckpointPhase::Verifying => None,
             })
     }
@@ -101,10 +111,14 @@ impl AgentCore {
         }
         // This node sees every shard only if it runs all of the attempt's tasks.
         if reported.shards > 1 && task.meta.nodes > 1 {
+            if task.meta.durable_checkpoints {
+                attempt.add_node_shard(key, checkpoint_dir, reported, effects);
+                return;
+            }
             if !task.meta.shares_directory {
                 let reason = format!(
-                    "its parts lie on {} nodes, each in a directory of its own: give the job one that all of them share, as \
-                     `checkpoint.dir`",
+                    "its parts lie on {} nodes, each in a directory of its own: give the job one that all of them share, or \
+                     an S3 URL, as `checkpoint.dir`",
                     task.meta.nodes
                 );
                 effects.push(ack(key, step, Err(reason)));
@@ -198,24 +212,28 @@ impl AgentCore {
         for key in &pending.reporters {
             effects.push(ack(*key, step, Ok(())));
         }
-        if let Some(key) = pending.reporters.first()
-            && let Some(task) = self.tasks.get(key)
-        {
-            effects.push(AgentEffect::PruneCheckpoints {
-                job,
-                epoch,
-                step,
+        if let Some(task) = pending.reporters.iter().find_map(|key| self.tasks.get(key)) {
+            let key = |step| CheckpointKey { job, epoch, step };
+            effects.push(AgentEffect::PruneCheckpoints(PruneOrder {
+                recorded: key(step),
                 checkpoint_dir: task.meta.checkpoint_dir.clone(),
                 keep: task.meta.checkpoint_keep.max(1),
-            });
+                pinned: self.uploads.pinned(job),
+                incomplete: attempt.spread_steps().map(key).collect(),
+            }));
         }
+        // A report that was repeated after an agent restart may be acknowledged while it is being verified.
+        self.release_deferred_exits(job, epoch, effects);
+        self.drop_idle_checkpoints(job, epoch);
     }
 
-    /// Drops an attempt's pending checkpoints once its last task on this node has been removed.
-    pub(crate) fn drop_idle_checkpoints(&mut self, removed: TaskKey) {
-        let mut tasks = self.tasks.range(job_range(removed.job));
-        if !tasks.any(|(key, _)| key.epoch == removed.epoch) {
-            self.checkpoints.remove(&(removed.job, removed.epoch));
+    /// Drops an attempt's pending checkpoints once it has no task on this node. Shards outlive their tasks, since other
+    /// nodes may still be writing the rest.
+    pub(crate) fn drop_idle_checkpoints(&mut self, job: JobId, epoch: Epoch) {
+        let attempt = self.checkpoints.get(&(job, epoch));
+        let has_shards = attempt.is_some_and(|attempt| attempt.spread_steps().next().is_some());
+        if !has_shards && self.attempt_tasks((job, epoch)).next().is_none() {
+            self.checkpoints.remove(&(job, epoch));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
 use berth_types::{
-    CheckpointCopyStore, Epoch, HostLoad, HostReport, JobId, Rank, TaskExit, TaskKey,
+    CheckpointCopyStore, CheckpointKey, Epoch, HostLoad, HostReport, JobId, Rank, TaskExit, TaskKey,
 };
 
 use crate::bounded_map::BoundedMap;
@@ -22,6 +22,7 @@ use crate::node_health::HealthSource::{self, DiskSpace, Fabric, HealthCheck};
 use crate::notice::SignalState;
 use crate::standby::StandbyPool;
 use crate::task::{LocalPhase, LocalTask, NO_EXIT_CODE, StopRequest};
+use crate::uploads::UploadTracker;
 
 /// Older tombstones can be dropped: they guard only against directives that the fence rejects anyway.
 const MAX_TOMBSTONES: usize = 8_192;
@@ -91,6 +92,8 @@ pub struct AgentCore {
     pub(crate) usage_session: Option<u64>,
     /// The latest session whose leader supports generations and standbys.
     pub(crate) resizing_session: Option<u64>,
+    /// The latest session whose leader supports shards and uploads.
+    pub(crate) stores_session: Option<u64>,
     pub(crate) standbys: StandbyPool,
     pub(crate) lease: LeaderLease,
     pub(crate) tasks: BTreeMap<TaskKey, LocalTask>,
@@ -111,6 +114,9 @@ pub struct AgentCore {
     pub(crate) health: HealthTracker,
     /// The checkpoint copies on this node; `None` until the shell has listed them.
     pub(crate) copy_store: Option<CheckpointCopyStore>,
+    /// Copies that the leader has dropped while they are in use.
+    pub(crate) obsolete_copies: BTreeSet<CheckpointKey>,
+    pub(crate) uploads: UploadTracker,
     /// Queued for the report at the end of the current step.
     pub(crate) events: Vec<TaskEvent>,
     pub(crate) inventory_due: bool,
@@ -138,6 +144,7 @@ impl AgentCore {
             registered: false,
             usage_session: None,
             resizing_session: None,
+            stores_session: None,
             standbys: StandbyPool::default(),
             lease: LeaderLease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
@@ -152,6 +159,8 @@ impl AgentCore {
             host_load: None,
             health: HealthTracker::default(),
             copy_store: None,
+            obsolete_copies: BTreeSet::new(),
+            uploads: UploadTracker::new(),
             events: Vec::new(),
             inventory_due: false,
             wall_ahead_ms: 0,
@@ -211,6 +220,8 @@ impl AgentCore {
                 step,
                 result,
             } => self.on_checkpoint_verified(job, epoch, step, result, effects),
+            AgentInput::ShardVerified(verdict) => self.on_shard_verified(now_ms, verdict, effects),
+            AgentInput::UploadEnded { id, failure } => self.on_upload_ended(id, failure),
             AgentInput::HookEnded { run, result } => {
                 self.on_hook_ended(now_ms, run, result, effects)
             }
@@ -241,9 +252,7 @@ impl AgentCore {
                 text,
             } => self.on_health_checked(check, passed, text),
             AgentInput::CopyStore(store) => self.on_copy_store(store),
-            AgentInput::CopyFailed { checkpoint, reason } => {
-                self.on_copy_failed(checkpoint, reason)
-            }
+            AgentInput::CopyFailed { checkpoint, reason } => self.on_copy_error(checkpoint, reason),
             AgentInput::OutputProgress(saved) => self.events.push(TaskEvent::OutputProgress(saved)),
             AgentInput::WallClock { ahead_ms } => self.wall_ahead_ms = ahead_ms,
             AgentInput::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
@@ -337,6 +346,8 @@ impl AgentCore {
         self.tick_health(now_ms, effects);
         self.tick_shutdown(now_ms, effects);
         self.tick_readiness(now_ms, effects);
+        self.expire_shards(now_ms, effects);
+        self.drop_unused_copies(effects);
         if now_ms >= self.last_progress_ms + self.config.progress_ms {
             self.last_progress_ms = now_ms;
             self.report_progress();

@@ -27,6 +27,10 @@ impl AgentCore {
         }
         self.lease.renew(now_ms, directive.lease_ms);
         self.apply_cluster_state(session, &mut directive, effects);
+        if directive.knows_stores && self.stores_session != Some(session) {
+            self.stores_session = Some(session);
+            self.announce_shards(now_ms);
+        }
         self.apply_orders(now_ms, session, directive, effects);
         // Last, so that it covers tasks that this directive starts.
         if self.has_leased_tasks() {
@@ -123,13 +127,19 @@ impl AgentCore {
             self.on_probe_order(order);
         }
 
+        // Uploads pin their checkpoints before any is deleted.
+        self.on_upload_orders(
+            session,
+            &directive.cancel_uploads,
+            directive.uploads,
+            effects,
+        );
         for (job, epoch, step) in directive.checkpoints_recorded {
             self.on_checkpoint_recorded(job, epoch, step, effects);
         }
         effects.extend(directive.copy.into_iter().map(AgentEffect::CopyCheckpoint));
-        if !directive.drop_copies.is_empty() {
-            effects.push(AgentEffect::DropCopies(directive.drop_copies));
-        }
+        self.obsolete_copies.extend(directive.drop_copies);
+        self.drop_unused_copies(effects);
 
         for check in directive.checks {
             self.on_health_check(check, effects);
@@ -241,7 +251,7 @@ impl AgentCore {
             self.hooks.forget(key);
             self.forgotten.insert(key, ());
             effects.push(AgentEffect::Forget { key });
-            self.drop_idle_checkpoints(key);
+            self.drop_idle_checkpoints(key.job, key.epoch);
         }
     }
 

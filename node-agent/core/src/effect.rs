@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, LaunchTask, StandbyOrder};
+use berth_agent_protocol::{AgentReport, LaunchTask, StandbyOrder, UploadOrder};
 use berth_types::outputs::OutputOrder;
 use berth_types::{
     CertIdentity, CheckpointCopyOrder, CheckpointFile, CheckpointKey, Epoch, GenerationOrder,
@@ -12,6 +12,7 @@ use berth_types::{
 
 use crate::fence::{DirectiveRejection, Fence};
 use crate::hooks::HookRun;
+use crate::input::ReportedCheckpoint;
 use crate::masters::KnownMasters;
 use crate::prepare::PreparedTask;
 use crate::readiness::ReplicaProbe;
@@ -49,9 +50,11 @@ pub enum AgentEffect {
     /// Reject the certificates of these identities, up to and including these serial numbers.
     Revoke(BTreeMap<CertIdentity, u64>),
     /// Create the task's directories, test-bind `master_port` if it is rank 0, and find the first checkpoint in
-    /// `resume_from` that passes verification, fetching it from one of `holders` if necessary. Answered by
+    /// `resume_from` that passes verification, fetching it from other nodes or a store if necessary. Answered by
     /// [`AgentInput::Prepared`](crate::AgentInput::Prepared).
-    Prepare { launch: Arc<LaunchTask> },
+    Prepare {
+        launch: Arc<LaunchTask>,
+    },
     /// Have the keeper start the task. Idempotent by key: a task that the keeper has is not started again. Answered by
     /// [`AgentInput::Spawned`](crate::AgentInput::Spawned) or
     /// [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
@@ -82,15 +85,25 @@ pub enum AgentEffect {
         delivery: SignalDelivery,
     },
     /// Write the reason for a stop to a batch script's output.
-    LogStopCause { key: TaskKey, cause: StopCause },
+    LogStopCause {
+        key: TaskKey,
+        cause: StopCause,
+    },
     /// Have the keeper record the end of a task that has no process. Idempotent: the first record counts. Answered
     /// by [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
-    PersistExit { key: TaskKey, exit: TaskExit },
+    PersistExit {
+        key: TaskKey,
+        exit: TaskExit,
+    },
     /// The record of this task is committed: the keeper may drop it.
-    Forget { key: TaskKey },
+    Forget {
+        key: TaskKey,
+    },
     /// Extend the lease at the keeper. Unless it is renewed within `lease_ms`, the keeper itself kills the tasks with
     /// [`TaskMetadata::fence`], so the lease holds even if the agent dies.
-    RenewLease { lease_ms: u64 },
+    RenewLease {
+        lease_ms: u64,
+    },
     /// Check every file (size, SHA-256), refuse paths outside the epoch's checkpoint directory, write the manifest.
     /// Answered by [`AgentInput::CheckpointVerified`](crate::AgentInput::CheckpointVerified).
     VerifyCheckpoint {
@@ -123,17 +136,31 @@ pub enum AgentEffect {
         shard: u32,
         shards: u32,
     },
-    /// Delete all but the newest `keep` of the job's checkpoints up to (`epoch`, `step`), which the log has just
-    /// recorded.
-    PruneCheckpoints {
-        job: JobId,
-        epoch: Epoch,
-        step: u64,
-        /// The epoch's checkpoint directory. Those of older epochs are its siblings.
+    /// Verify one shard of a checkpoint on several nodes' disks, and write that shard's manifest. Answered by
+    /// [`AgentInput::ShardVerified`](crate::AgentInput::ShardVerified).
+    VerifyShard {
+        checkpoint: CheckpointKey,
+        /// The epoch's checkpoint directory.
         checkpoint_dir: String,
-        /// How many to keep, at least 1.
-        keep: u32,
+        reported: ReportedCheckpoint,
     },
+    /// Delete this node's shards of a checkpoint that was never completed.
+    DiscardShards {
+        key: CheckpointKey,
+        /// The epoch's checkpoint directory.
+        dir: String,
+    },
+    /// Upload a shard from its original or a copy. Answered by
+    /// [`AgentInput::UploadEnded`](crate::AgentInput::UploadEnded).
+    StartUpload {
+        id: u64,
+        order: Box<UploadOrder>,
+    },
+    /// Stop an upload. Its answer is ignored.
+    CancelUpload {
+        id: u64,
+    },
+    PruneCheckpoints(PruneOrder),
     /// Copy a checkpoint from another node, unless that copy is already in progress.
     CopyCheckpoint(CheckpointCopyOrder),
     /// Delete copies that nobody needs any more.
@@ -146,7 +173,10 @@ pub enum AgentEffect {
     /// Answered by [`AgentInput::OutputProgress`](crate::AgentInput::OutputProgress), unless another node is the holder.
     SaveOutputs(OutputOrder),
     /// Send a message over the task's socket, if it is connected.
-    SendToTask { key: TaskKey, message: TaskMessage },
+    SendToTask {
+        key: TaskKey,
+        message: TaskMessage,
+    },
     /// Have the stacks of a task's threads written to its log.
     ShowStacks {
         key: TaskKey,
@@ -157,7 +187,9 @@ pub enum AgentEffect {
     /// it times out or cannot be run.
     RunHook(HookRun),
     /// Poll the GPUs now. The resulting observations carry this sequence number or a higher one.
-    PollGpus { poll: u64 },
+    PollGpus {
+        poll: u64,
+    },
     /// Have a new process open the GPUs' driver. Answered by
     /// [`AgentInput::DriverChecked`](crate::AgentInput::DriverChecked).
     CheckDriver {
@@ -176,7 +208,9 @@ pub enum AgentEffect {
     },
     /// Run the operator's test of a GPU or of the node, if there is one; the GPU's readings have already passed.
     /// Answered by [`AgentInput::Checked`](crate::AgentInput::Checked).
-    RunCheck { check: HealthCheck },
+    RunCheck {
+        check: HealthCheck,
+    },
     /// Probe a replica. Answered by [`AgentInput::Probed`](crate::AgentInput::Probed), even on a timeout.
     Probe(ReplicaProbe),
     /// Fetch a job's files and import its libraries. Answered by [`AgentInput::Standby`](crate::AgentInput::Standby).
@@ -188,15 +222,47 @@ pub enum AgentEffect {
         has_process: bool,
     },
     /// Stop a standby's process, if any. Programs that it has started keep running.
-    EndStandby { key: TaskKey },
+    EndStandby {
+        key: TaskKey,
+    },
     /// Close this session and reconnect to a master. [`AgentInput::Disconnected`](crate::AgentInput::Disconnected) need
     /// not follow.
-    Disconnect { session: u64 },
+    Disconnect {
+        session: u64,
+    },
     /// Log that a directive, or one of its launches, was rejected.
     Rejected {
         session: u64,
         rejection: DirectiveRejection,
     },
+}
+
+/// Deletes all but the newest `keep` of a job's checkpoints up to the one that the log has just recorded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PruneOrder {
+    pub recorded: CheckpointKey,
+    /// The epoch's checkpoint directory. Those of older epochs are its siblings.
+    pub checkpoint_dir: String,
+    /// At least 1.
+    pub keep: u32,
+    /// The checkpoint that is being uploaded.
+    pub pinned: Option<CheckpointKey>,
+    /// Checkpoints that may lack shards of other nodes, and so must not displace complete ones.
+    pub incomplete: Vec<CheckpointKey>,
+}
+
+impl PruneOrder {
+    /// Chooses which of the checkpoints on the node's disk to delete.
+    pub fn surplus(&self, mut on_disk: Vec<CheckpointKey>) -> Vec<CheckpointKey> {
+        on_disk.retain(|key| {
+            key.job == self.recorded.job && *key <= self.recorded && !self.incomplete.contains(key)
+        });
+        on_disk.sort_unstable();
+        on_disk.dedup();
+        on_disk.truncate(on_disk.len().saturating_sub(self.keep as usize));
+        on_disk.retain(|key| Some(*key) != self.pinned);
+        on_disk
+    }
 }
 
 /// The signals used to stop a task.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{Directive, PythonImports};
+use berth_agent_protocol::{Directive, PythonImports, UploadFailure};
 use berth_types::metric_series::MetricReport;
 use berth_types::outputs::OutputProgress;
 use berth_types::{
@@ -72,6 +72,13 @@ pub enum AgentInput {
         step: u64,
         /// The record for the log, or what is wrong.
         result: Result<CheckpointRecord, String>,
+    },
+    /// Answer to [`AgentEffect::VerifyShard`](crate::AgentEffect::VerifyShard).
+    ShardVerified(ShardVerdict),
+    /// Answer to [`AgentEffect::StartUpload`](crate::AgentEffect::StartUpload).
+    UploadEnded {
+        id: u64,
+        failure: Option<UploadFailure>,
     },
     /// Answer to [`AgentEffect::RunHook`](crate::AgentEffect::RunHook).
     HookEnded {
@@ -193,6 +200,14 @@ pub struct ReportedCheckpoint {
     pub shard: u32,
     /// Total number of shards, at least 1.
     pub shards: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardVerdict {
+    pub checkpoint: CheckpointKey,
+    pub shard: u32,
+    /// The record of this shard alone, or what is wrong.
+    pub result: Result<CheckpointRecord, String>,
 }
 
 /// A task as the keeper reports it, for the core to adopt.

@@ -23,6 +23,7 @@ impl AgentCore {
         for ((job, _), attempt) in &self.checkpoints {
             events.extend(attempt.unrecorded(*job));
         }
+        events.extend(self.unrecorded_shards());
         if let Some(host) = &self.host {
             events.push(TaskEvent::Host(host.clone()));
         }

@@ -17,6 +17,7 @@
 //! - A GPU that is read from a driver is reused only after a poll that began after its last task ended.
 //! - A task is stopped by a tombstone, a newer epoch of its job or the lease of a `fence` job, but never because a
 //!   directive omits it.
+//! - A checkpoint is not deleted while it is being uploaded.
 //! - Directives from an older term or another cluster are refused.
 
 mod bounded_map;
@@ -46,14 +47,15 @@ mod standby;
 mod stragglers;
 pub mod task;
 pub mod telemetry;
+mod uploads;
 mod usage;
 
 pub use crate::core::{AgentConfig, AgentCore};
-pub use effect::{AgentEffect, StopSignal, TaskMessage};
+pub use effect::{AgentEffect, PruneOrder, StopSignal, TaskMessage};
 pub use fence::{DirectiveRejection, Fence};
 pub use gpus::{GpuObservation, ObservedProcess};
 pub use hooks::{EnabledHooks, HookRun};
-pub use input::{AdoptedPhase, AdoptedTask, AgentInput, ReportedCheckpoint};
+pub use input::{AdoptedPhase, AdoptedTask, AgentInput, ReportedCheckpoint, ShardVerdict};
 pub use masters::{KnownMasters, MasterSelector};
 pub use prepare::{DamagedCheckpoint, PrepareError, PreparedTask};
 pub use readiness::{ProbeResult, ReplicaProbe};

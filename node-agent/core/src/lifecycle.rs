@@ -177,7 +177,7 @@ impl AgentCore {
             }
             Err(error) => {
                 let exit = TaskExit {
-                    code: NO_EXIT_CODE,
+                    code: error.exit_code(),
                     at_ms: now_ms,
                     node_fault: error.is_node_fault(),
                     reason: error.to_string(),
@@ -247,6 +247,8 @@ impl AgentCore {
         }
         let failed = task.stop.is_none() && exit.code != 0;
         let succeeded = task.stop.is_none() && exit.code == 0;
+        // After a success nothing resumes from the last checkpoint, but a store must still get it.
+        let needs_checkpoint = !succeeded || task.meta.durable_checkpoints;
         if let Some(stop) = task.stop.take() {
             exit.node_fault |= stop.by_node;
             exit.reason = match exit.reason.as_str() {
@@ -275,8 +277,7 @@ impl AgentCore {
 
         self.mark_task_gpus_dirty(key, effects);
         let context = ExitContext { since_ms, failed };
-        // Only a task that did not succeed may be resumed from its last checkpoint.
-        let is_deferred = !succeeded && self.defer_exit_for_checkpoint(key, context);
+        let is_deferred = needs_checkpoint && self.defer_exit_for_checkpoint(key, context);
         if !is_deferred {
             self.finish_exit(key, context, effects);
         }

@@ -4,6 +4,11 @@ use berth_types::{CheckpointRecord, Epoch};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::task::NO_EXIT_CODE;
+
+/// `EX_TEMPFAIL`. The masters count no exit with this code against the node's health.
+const EXIT_TEMPORARY_FAILURE: i32 = 75;
+
 /// The directories and checkpoint with which a task starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreparedTask {
@@ -40,6 +45,10 @@ pub enum PrepareError {
     /// The checkpoint to resume from is on another node, and cannot be fetched now.
     #[error("the checkpoint at step {step} cannot be fetched: {error}")]
     Fetch { step: u64, error: String },
+    /// An object store is down or refuses its keys. The next attempt gets fresh ones. The reason contains
+    /// [`AttemptEnd::STORE_OUTAGE`](berth_types::AttemptEnd::STORE_OUTAGE).
+    #[error("{reason}")]
+    StoreOutage { reason: String },
     /// The job's checkpoint directory cannot be made.
     #[error("checkpoint directory {path}: {error}")]
     CheckpointDir { path: String, error: String },
@@ -77,17 +86,26 @@ impl PrepareError {
         let reason = format!("{subject}: {self}");
         match self {
             Self::StoreFull { .. } => Self::StoreFull { reason },
+            Self::StoreOutage { .. } => Self::StoreOutage { reason },
             _ if self.is_node_fault() => Self::node_error(reason),
             _ => Self::job_error(reason),
         }
     }
 
-    /// True if the node and not the job is to blame, so that the job is not charged for it.
+    pub(crate) fn exit_code(&self) -> i32 {
+        match self {
+            Self::StoreOutage { .. } => EXIT_TEMPORARY_FAILURE,
+            _ => NO_EXIT_CODE,
+        }
+    }
+
+    /// True if the job is not to blame, and so is not charged.
     pub fn is_node_fault(&self) -> bool {
         match self {
             Self::PortInUse { .. }
             | Self::NodeDirectory { .. }
             | Self::StoreFull { .. }
+            | Self::StoreOutage { .. }
             | Self::Fetch { .. } => true,
             Self::WorkDir { .. } | Self::CheckpointDir { .. } => false,
             Self::Setup { node_fault, .. } => *node_fault,

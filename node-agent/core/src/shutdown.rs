@@ -35,13 +35,14 @@ impl AgentCore {
         }
     }
 
-    /// True if the machine is shutting down, no task is left, and the leader, if connected, has recorded all exits.
+    /// True if the machine is shutting down, no task is left, and the leader, if connected, has recorded all exits and
+    /// awaits no upload.
     pub fn is_vacated(&self) -> bool {
         if self.shutdown_ms.is_none() || self.incarnation.is_none() {
             return false;
         }
         if self.registered {
-            self.tasks.is_empty()
+            self.tasks.is_empty() && self.uploads.is_idle()
         } else {
             self.tasks
                 .values()

@@ -59,6 +59,9 @@ pub struct TaskMetadata {
     /// Ports leased to the task on this node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
+    /// The leader has the job's checkpoints uploaded to an object store.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub durable_checkpoints: bool,
 }
 
 impl TaskMetadata {
@@ -88,6 +91,7 @@ impl TaskMetadata {
             allocation: launch.rules.allocation,
             hook_variables: Vec::new(),
             ports,
+            durable_checkpoints: launch.has_durable_checkpoints(),
         }
     }
 }

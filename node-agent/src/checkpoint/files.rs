@@ -1,17 +1,20 @@
 //! Checkpoints on disk: verifying what a task reported, the manifest beside the files, verifying again before a
 //! resume, and deleting what is too old. All I/O here is blocking.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Component, Path, PathBuf};
 
-use berth_object_store::MAX_CHECKPOINT_FILES;
-use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId};
+use berth_agent_core::PruneOrder;
+use berth_object_store::{MAX_CHECKPOINT_FILES, shard_manifest_file};
+use berth_types::{CheckpointFile, CheckpointKey, CheckpointRecord, Epoch, JobId};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use super::hash_cache;
 use crate::impersonate::{open_canonical, open_regular};
+use crate::task::directories;
 pub(crate) use berth_object_store::{CheckpointManifest, MANIFEST_FILE, MAX_MANIFEST_BYTES};
 pub(crate) use berth_types::job_inputs::hex;
 
@@ -60,7 +63,7 @@ pub(crate) fn io_error(
     move |error| CheckpointError::Io { action, error }
 }
 
-/// An unverified checkpoint as a task reported it, with all shards merged.
+/// An unverified checkpoint or shard, as a task reported it.
 #[derive(Clone, Debug)]
 pub(crate) struct ReportedCheckpoint {
     pub(crate) job: JobId,
@@ -73,6 +76,8 @@ pub(crate) struct ReportedCheckpoint {
     pub(crate) files: Vec<CheckpointFile>,
     /// How long saving took.
     pub(crate) save_ms: u64,
+    /// Set for one shard of a checkpoint on several nodes' disks.
+    pub(crate) shard: Option<u32>,
 }
 
 /// Verifies a reported checkpoint, flushes its files and writes its manifest.
@@ -106,7 +111,7 @@ pub(crate) fn verify_reported(
         files,
     );
     let text = manifest.to_bytes();
-    write_manifest(&dir, &text).map_err(io_error("write the manifest"))?;
+    write_manifest(&dir, reported.shard, &text).map_err(io_error("write the manifest"))?;
     Ok(CheckpointRecord {
         epoch: reported.epoch,
         step: reported.step,
@@ -149,6 +154,16 @@ pub(crate) fn relative_path(file: &CheckpointFile) -> Result<&Path, CheckpointEr
         return Err(CheckpointError::InvalidPath(file.path.clone()));
     }
     Ok(relative)
+}
+
+/// Creates an empty file in a directory that only the agent can write. Several shards may hold the same file.
+pub(crate) fn create_file(dir: &Path, file: &CheckpointFile) -> Result<File, CheckpointError> {
+    let path = dir.join(relative_path(file)?);
+    let write_error = || io_error(format!("write `{}`", file.path));
+    if let Some(parent) = path.parent() {
+        std::fs::create_dir_all(parent).map_err(write_error())?;
+    }
+    File::create(&path).map_err(write_error())
 }
 
 /// Opens a checkpoint file and checks its size. `dir` must be canonical.
@@ -198,22 +213,36 @@ pub(crate) fn digest(mut file: &File) -> std::io::Result<String> {
     }
 }
 
+/// The manifest of one shard, or of the whole checkpoint.
+fn manifest_path(dir: &Path, shard: Option<u32>) -> PathBuf {
+    match shard {
+        Some(shard) => dir.join(shard_manifest_file(shard)),
+        None => dir.join(MANIFEST_FILE),
+    }
+}
+
 /// Writes the manifest atomically, and makes the entry for `dir` in its parent durable.
-pub(crate) fn write_manifest(dir: &Path, text: &[u8]) -> std::io::Result<()> {
-    berth_host::write_atomically(&dir.join(MANIFEST_FILE), text)?;
+pub(crate) fn write_manifest(dir: &Path, shard: Option<u32>, text: &[u8]) -> std::io::Result<()> {
+    berth_host::write_atomically(&manifest_path(dir, shard), text)?;
     dir.parent().map_or(Ok(()), berth_host::sync_dir)
 }
 
 /// Returns the manifest's raw bytes, for hashing, and its parsed form.
-pub(crate) fn read_manifest(dir: &Path) -> Result<(Vec<u8>, CheckpointManifest), CheckpointError> {
-    let path = dir.join(MANIFEST_FILE);
+pub(crate) fn read_manifest(
+    dir: &Path,
+    shard: Option<u32>,
+) -> Result<(Vec<u8>, CheckpointManifest), CheckpointError> {
+    let path = manifest_path(dir, shard);
     let file = open_regular(&path).map_err(io_error(path.display().to_string()))?;
     read_manifest_from(file, &path)
 }
 
 /// Reads the manifest in `dir` if this thread's effective user owns it. `dir` must be canonical.
-pub(crate) fn read_manifest_if_owner(dir: &Path) -> Option<(Vec<u8>, CheckpointManifest)> {
-    let path = dir.join(MANIFEST_FILE);
+pub(crate) fn read_manifest_if_owner(
+    dir: &Path,
+    shard: Option<u32>,
+) -> Option<(Vec<u8>, CheckpointManifest)> {
+    let path = manifest_path(dir, shard);
     let file = open_canonical(&path).ok()?;
     if rustix::fs::fstat(&file).ok()?.st_uid != rustix::process::geteuid().as_raw() {
         return None;
@@ -241,7 +270,7 @@ pub(crate) fn parse_manifest(text: &[u8]) -> Result<CheckpointManifest, Checkpoi
 pub(crate) fn verify_recorded(record: &CheckpointRecord) -> Result<(), CheckpointError> {
     let path = Path::new(&record.path);
     let dir = path.canonicalize().map_err(io_error(record.path.clone()))?;
-    let (text, manifest) = read_manifest(&dir)?;
+    let (text, manifest) = read_manifest(&dir, None)?;
     if hex(&Sha256::digest(&text)) != record.manifest_sha256 {
         return Err(CheckpointError::ManifestChanged);
     }
@@ -251,35 +280,22 @@ pub(crate) fn verify_recorded(record: &CheckpointRecord) -> Result<(), Checkpoin
     Ok(())
 }
 
-/// Deletes all but the newest `keep` of a job's checkpoints at or before (`epoch`, `step`), and returns the number
-/// deleted. `base` is the epoch's directory, a sibling of those of older epochs. Directories without a manifest were
-/// never verified, and are left alone.
-pub(crate) fn prune(base: &Path, job: JobId, epoch: Epoch, step: u64, keep: usize) -> usize {
-    let Some(all_epochs) = base.parent() else {
-        return 0;
-    };
-    let mut checkpoints = Vec::new();
-    for epoch_dir in subdirectories(all_epochs) {
-        let name = epoch_dir.file_name().unwrap_or_default();
-        if !name.to_string_lossy().starts_with("epoch-") {
-            continue;
-        }
-        for dir in subdirectories(&epoch_dir) {
-            let Ok((_, manifest)) = read_manifest(&dir) else {
-                continue;
-            };
-            let position = (manifest.epoch, manifest.step);
-            if manifest.job == job.0 && position <= (epoch.0, step) {
-                checkpoints.push((position, dir));
-            }
-        }
-    }
-    checkpoints.sort();
+/// Deletes old checkpoints and shards, and returns their number.
+pub(crate) fn prune(order: &PruneOrder) -> usize {
+    let on_disk = verified_checkpoints(order.checkpoint_dir.as_ref());
+    let surplus = order.surplus(on_disk.values().copied().collect());
+    delete(&on_disk, &surplus)
+}
 
-    let excess = checkpoints.len().saturating_sub(keep);
+/// Deletes this node's shards of a checkpoint. `base` is the epoch's directory.
+pub(crate) fn discard(base: &Path, checkpoint: CheckpointKey) {
+    delete(&verified_checkpoints(base), &[checkpoint]);
+}
+
+fn delete(on_disk: &BTreeMap<PathBuf, CheckpointKey>, keys: &[CheckpointKey]) -> usize {
     let mut deleted = 0;
-    for (_, dir) in checkpoints.into_iter().take(excess) {
-        match crate::task::directories::remove(&dir) {
+    for (dir, _) in on_disk.iter().filter(|(_, key)| keys.contains(key)) {
+        match directories::remove(dir) {
             Ok(()) => deleted += 1,
             Err(error) => {
                 tracing::warn!(dir = %dir.display(), %error, "an old checkpoint cannot be deleted")
@@ -287,6 +303,45 @@ pub(crate) fn prune(base: &Path, job: JobId, epoch: Epoch, step: u64, keep: usiz
         }
     }
     deleted
+}
+
+/// The checkpoints in the epoch's directory `base` and in those of other epochs beside it. Directories without a
+/// manifest were never verified, and are left out.
+fn verified_checkpoints(base: &Path) -> BTreeMap<PathBuf, CheckpointKey> {
+    let mut checkpoints = BTreeMap::new();
+    let Some(all_epochs) = base.parent() else {
+        return checkpoints;
+    };
+    for epoch_dir in subdirectories(all_epochs) {
+        let name = epoch_dir.file_name().unwrap_or_default();
+        if !name.to_string_lossy().starts_with("epoch-") {
+            continue;
+        }
+        for dir in subdirectories(&epoch_dir) {
+            if let Some(manifest) = any_manifest(&dir) {
+                let key = CheckpointKey {
+                    job: JobId(manifest.job),
+                    epoch: Epoch(manifest.epoch),
+                    step: manifest.step,
+                };
+                checkpoints.insert(dir, key);
+            }
+        }
+    }
+    checkpoints
+}
+
+/// The manifest of the whole checkpoint in `dir`, or else of one of its shards.
+fn any_manifest(dir: &Path) -> Option<CheckpointManifest> {
+    if let Ok((_, manifest)) = read_manifest(dir, None) {
+        return Some(manifest);
+    }
+    directories::entries(dir).find_map(|path| {
+        let suffix = path.file_name()?.to_str()?.strip_prefix(MANIFEST_FILE)?;
+        let shard = suffix.strip_prefix(".shard-")?.parse().ok()?;
+        let (_, manifest) = read_manifest(dir, Some(shard)).ok()?;
+        Some(manifest)
+    })
 }
 
 fn subdirectories(dir: &Path) -> impl Iterator<Item = PathBuf> {

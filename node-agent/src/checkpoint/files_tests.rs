@@ -28,6 +28,7 @@ pub(crate) fn write_checkpoint(base: &Path, epoch: u32, step: u64) -> ReportedCh
         path,
         files,
         save_ms: 5,
+        shard: None,
     }
 }
 
@@ -96,7 +97,9 @@ fn symlink_out_of_checkpoint_is_rejected() {
 fn pruning_spans_epochs_and_spares_later_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
     for (epoch, step) in [(1, 10), (1, 20), (2, 15), (2, 25), (2, 35)] {
-        verify_reported(write_checkpoint(dir.path(), epoch, step)).unwrap();
+        let mut reported = write_checkpoint(dir.path(), epoch, step);
+        reported.shard = [20, 25].contains(&step).then_some(3);
+        verify_reported(reported).unwrap();
     }
     let unverified = write_checkpoint(dir.path(), 1, 5);
     let exists = |epoch: u32, step: u64| {
@@ -105,10 +108,26 @@ fn pruning_spans_epochs_and_spares_later_checkpoints() {
             .exists()
     };
     let base = dir.path().join("epoch-2");
-    let keep_two_up_to_step_25 = |job| prune(&base, job, Epoch(2), 25, 2);
+    let step_25 = |job| CheckpointKey {
+        job,
+        epoch: Epoch(2),
+        step: 25,
+    };
+    let keep_two_up_to_step_25 = |job| {
+        prune(&PruneOrder {
+            recorded: step_25(job),
+            checkpoint_dir: base.display().to_string(),
+            keep: 2,
+            pinned: None,
+            incomplete: Vec::new(),
+        })
+    };
     assert_eq!(keep_two_up_to_step_25(JobId(8)), 0, "pruned another job");
     assert_eq!(keep_two_up_to_step_25(JobId(7)), 2);
     assert!(!exists(1, 10) && !exists(1, 20));
     assert!(exists(2, 15) && exists(2, 25) && exists(2, 35));
     assert!(unverified.path.exists());
+
+    discard(&base, step_25(JobId(7)));
+    assert!(exists(2, 15) && !exists(2, 25) && exists(2, 35));
 }

@@ -1,4 +1,4 @@
-//! Checkpoints on this node: verification, pruning, merging of shards, and replication to other nodes.
+//! Checkpoints on this node: verification, pruning, merging of shards, and transfers to other nodes and stores.
 
 pub(crate) mod copies;
 pub(crate) mod files;

@@ -164,6 +164,7 @@ mod tests {
                 sha256: hex(&Sha256::digest(content)),
             }],
             save_ms: 5 + u64::from(shard),
+            shard: None,
         }
     }
 

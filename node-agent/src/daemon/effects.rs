@@ -1,24 +1,19 @@
 //! Executes the effects that the agent core requests.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_agent_core::{AgentEffect, AgentInput, Fence, TaskMetadata};
+use berth_agent_core::{AgentEffect, Fence, TaskMetadata};
 use berth_agent_protocol::LaunchTask;
-use berth_types::{Epoch, JobId, TaskExit, TaskKey};
+use berth_types::{TaskExit, TaskKey};
 
 use crate::cgroup::CgroupLimits;
-use crate::checkpoint::files::{self, ReportedCheckpoint};
-use crate::checkpoint::shards::{self, ShardPosition};
 use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
+use crate::daemon::checkpoints;
 use crate::daemon::event::AgentEvent;
 use crate::gpu::procfs;
-use crate::impersonate::as_account;
 use crate::keeper::guard;
 use crate::keeper::protocol::Request;
-use crate::launch::prepare::TaskPreparer;
-use crate::task::manifest::TaskManifest;
 
 /// The exit code of a task that ended before it had a process.
 const NO_EXIT_CODE: i32 = -1;
@@ -54,7 +49,11 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         AgentEffect::RenewLease { lease_ms } => renew_lease(agent, lease_ms),
         AgentEffect::VerifyCheckpoint { .. }
         | AgentEffect::JoinCheckpoint { .. }
-        | AgentEffect::PruneCheckpoints { .. } => execute_checkpoint_effect(agent, effect),
+        | AgentEffect::VerifyShard { .. } => checkpoints::verify(agent, effect),
+        AgentEffect::PruneCheckpoints(order) => checkpoints::prune(agent, order),
+        AgentEffect::DiscardShards { key, dir } => checkpoints::discard(agent, key, dir),
+        AgentEffect::StartUpload { id, order } => checkpoints::upload(agent, id, *order),
+        AgentEffect::CancelUpload { id } => agent.preparer.copies.cancel_upload(id),
         AgentEffect::CopyCheckpoint(order) => agent.preparer.copies.spawn_copy(order),
         AgentEffect::DropCopies(keys) => agent.preparer.copies.delete_copies(keys),
         AgentEffect::ArchiveOutputs { cluster_id, site } => {
@@ -86,69 +85,6 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
             tracing::warn!(refusal = %rejection, "a directive is refused")
         }
     }
-}
-
-fn execute_checkpoint_effect(agent: &mut Agent, effect: AgentEffect) {
-    match effect {
-        AgentEffect::VerifyCheckpoint {
-            job,
-            epoch,
-            step,
-            checkpoint_dir,
-            path,
-            files,
-            save_ms,
-        } => verify_checkpoint(
-            agent,
-            ReportedCheckpoint {
-                job,
-                epoch,
-                step,
-                base: PathBuf::from(checkpoint_dir),
-                path: PathBuf::from(path),
-                files,
-                save_ms,
-            },
-        ),
-        AgentEffect::JoinCheckpoint {
-            job,
-            epoch,
-            step,
-            checkpoint_dir,
-            path,
-            files,
-            save_ms,
-            shard,
-            shards,
-        } => submit_checkpoint_shard(
-            agent,
-            ShardPosition { shard, shards },
-            ReportedCheckpoint {
-                job,
-                epoch,
-                step,
-                base: PathBuf::from(checkpoint_dir),
-                path: PathBuf::from(path),
-                files,
-                save_ms,
-            },
-        ),
-        AgentEffect::PruneCheckpoints {
-            job,
-            epoch,
-            step,
-            checkpoint_dir,
-            keep,
-        } => prune_checkpoints(agent, checkpoint_dir, job, epoch, step, keep),
-        // `execute` passes only the effects above.
-        _ => {}
-    }
-}
-
-fn prune_checkpoints(agent: &Agent, dir: String, job: JobId, epoch: Epoch, step: u64, keep: u32) {
-    let preparer = Arc::clone(&agent.preparer);
-    let prune = move || files::prune(Path::new(&dir), job, epoch, step, keep as usize);
-    crate::blocking::spawn(move || as_job_account(&preparer, job, epoch, prune));
 }
 
 fn renew_lease(agent: &mut Agent, lease_ms: u64) {
@@ -247,77 +183,4 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, meta: &TaskMetadata) {
         usage: None,
     };
     record_exit(agent, launch.key, exit);
-}
-
-/// Runs `work` under the account of the attempt's tasks.
-fn as_job_account<T>(
-    preparer: &TaskPreparer,
-    job: JobId,
-    epoch: Epoch,
-    work: impl FnOnce() -> T,
-) -> Result<T, String> {
-    let account = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
-        // Where tasks run as the agent, no manifest is needed to know the account.
-        Err(_) if !preparer.accounts.is_per_user() => Ok(None),
-        loaded => loaded.map(|manifest| manifest.exec_setup.account),
-    };
-    account
-        .and_then(|account| as_account(account.as_ref(), work))
-        .map_err(|error| format!("the agent cannot act for the job's account: {error}"))
-}
-
-fn submit_checkpoint_shard(agent: &Agent, position: ShardPosition, reported: ReportedCheckpoint) {
-    let events = agent.events.clone();
-    let preparer = Arc::clone(&agent.preparer);
-    let job = reported.job;
-    let epoch = reported.epoch;
-    let step = reported.step;
-    crate::blocking::spawn(move || {
-        let submit = || shards::submit_shard(position, reported);
-        let result = match as_job_account(&preparer, job, epoch, submit).flatten() {
-            // The node with shard 0 reports the result.
-            Ok(None) => return,
-            Ok(Some(record)) => Ok(record),
-            Err(reason) => {
-                tracing::warn!(%job, attempt = %epoch, step, reason, "a multi-node checkpoint was rejected");
-                Err(reason)
-            }
-        };
-        events.send(AgentEvent::CoreInput(AgentInput::CheckpointVerified {
-            job,
-            epoch,
-            step,
-            result,
-        }));
-    });
-}
-
-fn verify_checkpoint(agent: &Agent, reported: ReportedCheckpoint) {
-    let events = agent.events.clone();
-    let verifiers = Arc::clone(&agent.verify_slots);
-    let preparer = Arc::clone(&agent.preparer);
-    let job = reported.job;
-    let epoch = reported.epoch;
-    let step = reported.step;
-    tokio::spawn(async move {
-        let permit = verifiers.acquire_owned().await;
-        let verifying = crate::blocking::spawn(move || {
-            let verify = || files::verify_reported(reported).map_err(|error| error.to_string());
-            let result = as_job_account(&preparer, job, epoch, verify).flatten();
-            drop(permit);
-            result
-        });
-        let result = verifying
-            .await
-            .unwrap_or_else(|e| Err(format!("the agent failed to verify it: {e}")));
-        if let Err(reason) = &result {
-            tracing::warn!(%job, attempt = %epoch, step, reason, "a checkpoint does not verify");
-        }
-        events.send(AgentEvent::CoreInput(AgentInput::CheckpointVerified {
-            job,
-            epoch,
-            step,
-            result,
-        }));
-    });
 }

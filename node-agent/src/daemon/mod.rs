@@ -5,6 +5,7 @@
 
 pub(crate) mod agent;
 mod batch_pool;
+mod checkpoints;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;

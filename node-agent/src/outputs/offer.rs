@@ -147,7 +147,7 @@ fn newest_checkpoints(layout: &DataLayout, job: JobId) -> Vec<CheckpointRecord> 
     for dir in
         entries(&layout.checkpoints_dir().join(job.to_string())).flat_map(|epoch| entries(&epoch))
     {
-        if let Ok((text, manifest)) = files::read_manifest(&dir)
+        if let Ok((text, manifest)) = files::read_manifest(&dir, None)
             && manifest.job == job.0
         {
             records.push(CheckpointRecord {

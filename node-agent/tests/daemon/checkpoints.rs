@@ -1,9 +1,10 @@
 //! Tests of checkpoints, from a task's report until the next attempt resumes.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use berth_agent_protocol::TaskEvent;
-use berth_types::{CheckpointRecord, Epoch, JobId};
+use berth_agent_protocol::{TaskEvent, TaskStores, UploadOrder};
+use berth_types::{CheckpointRecord, Epoch, JobId, StoreAccess, StoreLocation, StoreUrl};
 use sha2::{Digest, Sha256};
 
 use crate::harness::{FakeMaster, TestNode, key, shell, start_cluster, until};
@@ -164,4 +165,51 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
     clients[1].send(&write_shard(1, "bb")).await;
     let ack = clients[1].recv().await.unwrap();
     assert!(ack.contains("\"accepted\":true"), "{ack}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_agent_verifies_and_uploads_a_shard() {
+    let (master, mut node) = start_cluster().await;
+    let mut launch = shell(key(1, 1, 0), "sleep 1000");
+    launch.node_names = ["n1".to_owned(), "n2".to_owned()].into();
+    launch.stores = Some(Arc::new(TaskStores {
+        durable_checkpoints: true,
+        ..TaskStores::default()
+    }));
+    master.launch([launch]).await;
+    master.wait_running(key(1, 1, 0)).await;
+    node.kill_agent();
+    node.start_agent();
+    master.registration(1).await;
+    master.send_directive(|d| d.knows_stores = true).await;
+
+    let mut client = TaskSocketClient::connect(&node).await;
+    client.hello(1, 1, 0).await;
+    let base = node.layout().checkpoint_dir("", JobId(1), Epoch(1));
+    client
+        .send(&write_checkpoint(&base.join("step-7"), 7, "bb", Some(1)))
+        .await;
+    let shard = master.wait_for_event("a verified shard", |event| match event {
+        TaskEvent::ShardVerified(verified) => Some(verified.shard.clone()),
+        _ => None,
+    });
+    let bucket = node.dir.path().join("bucket");
+    let order = UploadOrder {
+        job: JobId(1),
+        shard: shard.await,
+        target: StoreLocation {
+            url: StoreUrl::parse(bucket.to_str().unwrap()).unwrap(),
+            access: StoreAccess::site("ada"),
+        },
+    };
+    master.send_directive(|d| d.uploads.push(order)).await;
+    let ack = client.recv().await.unwrap();
+    assert!(ack.contains("\"accepted\":true"), "{ack}");
+    let failure = master.wait_for_event("the upload's end", |event| match event {
+        TaskEvent::UploadEnded(result) => Some(result.failure.clone()),
+        _ => None,
+    });
+    assert_eq!(failure.await, None);
+    assert_eq!(std::fs::read(bucket.join("weights1")).unwrap(), b"bb");
+    assert!(bucket.join("berth-manifest.json.shard-1").exists());
 }

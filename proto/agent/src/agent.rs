@@ -22,7 +22,9 @@ use berth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{PythonImports, StandbyOrder, TaskStores, UploadOrder, UploadResult, VerifiedShard};
+use crate::{
+    PythonImports, ResumeSource, StandbyOrder, TaskStores, UploadOrder, UploadResult, VerifiedShard,
+};
 
 /// Maximum tasks on a node, including ended ones that are not yet recorded. Fits two jobs of the largest size.
 pub const MAX_TASKS: u32 = 2 * berth_types::job::MAX_WORKERS;
@@ -139,6 +141,18 @@ impl LaunchTask {
     /// The rank that the program sees. It counts only the tasks of the same world, that is, of the same rendezvous.
     pub fn rank(&self) -> u32 {
         self.key.rank.0.saturating_sub(self.group.rank_offset)
+    }
+
+    pub fn has_durable_checkpoints(&self) -> bool {
+        self.stores
+            .as_ref()
+            .is_some_and(|stores| stores.durable_checkpoints)
+    }
+
+    /// Where an entry of `resume_from` is, besides on its holders.
+    pub fn resume_source(&self, record: &CheckpointRecord) -> Option<&ResumeSource> {
+        let mut sources = self.stores.as_ref()?.resume_sources.iter();
+        sources.find(|source| (source.epoch, source.step) == (record.epoch, record.step))
     }
 }
 

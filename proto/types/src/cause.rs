@@ -66,7 +66,7 @@ impl NodeDrain {
 impl AttemptEnd {
     pub const STORE_OUTAGE: &str = "its object store is unavailable";
 
-    /// True if the attempt could not start for an outage of a dataset's store.
+    /// True if the attempt could not start for an outage of an object store.
     pub fn is_store_outage(&self) -> bool {
         matches!(self, Self::NotStarted { reason } if reason.contains(Self::STORE_OUTAGE))
     }

@@ -94,6 +94,9 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     set("BERTH_ATTEMPT", launch.key.epoch.to_string());
     set("BERTH_NODE_NAME", node_name(launch));
     set("BERTH_CHECKPOINT_DIR", local.checkpoint_dir.clone());
+    if launch.has_durable_checkpoints() && launch.node_names.len() > 1 {
+        set("BERTH_CHECKPOINT_NODE_SHARDS", "1".to_owned());
+    }
     set("BERTH_RESUME_FROM", local.resume_from.clone());
     let step = local.resume_step.map(|step| step.to_string());
     set("BERTH_RESUME_STEP", step.unwrap_or_default());

@@ -539,11 +539,7 @@ fn checkpoint_is_acked_once_verified_and_recorded() {
     assert_eq!(acks(&effects), 2);
     assert!(matches!(
         effects.last(),
-        Some(AgentEffect::PruneCheckpoints {
-            step: 10,
-            keep: 2,
-            ..
-        })
+        Some(AgentEffect::PruneCheckpoints(order)) if (order.recorded.step, order.keep) == (10, 2)
     ));
     let effects = report(&mut agent, 0, shard_report(0, 2));
     assert_eq!(acks(&effects), 1, "a repeated report is acknowledged");

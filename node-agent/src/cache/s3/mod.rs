@@ -263,7 +263,7 @@ impl<'a> S3Dataset<'a> {
                 return Ok(ChosenVersion { name, warning });
             }
         }
-        Err(PrepareError::node_error(reason))
+        Err(PrepareError::StoreOutage { reason })
     }
 
     /// Cancels the store's requests when the time is up or the task ends.

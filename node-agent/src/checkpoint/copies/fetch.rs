@@ -1,11 +1,12 @@
 //! Fetching a checkpoint from another node.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use berth_proto::v1;
 use berth_proto::v1::checkpoint_piece::Kind;
 use berth_proto::v1::copies_client::CopiesClient;
-use berth_types::{CheckpointCopyOrder, CheckpointHolder, CheckpointRecord};
+use berth_types::{CheckpointCopyOrder, CheckpointHolder, CheckpointRecord, JobId};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
@@ -19,14 +20,25 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FetchError {
-    /// No node has an intact copy.
+    /// No intact copy exists.
     Lost(String),
     /// The fetch may succeed later, or on another node.
     Transient(String),
+    /// The object store is down, or refuses its keys.
+    Outage(String),
+}
+
+impl From<CheckpointError> for FetchError {
+    fn from(error: CheckpointError) -> Self {
+        match error {
+            CheckpointError::Io { .. } => Self::Transient(error.to_string()),
+            _ => Self::Lost(error.to_string()),
+        }
+    }
 }
 
 /// A failed transfer from one holder.
-enum TransferError {
+pub(super) enum TransferError {
     /// The holder's copy is missing or damaged. The data received so far is discarded.
     Invalid(String),
     /// The holder cannot be reached, or the connection broke.
@@ -60,12 +72,36 @@ impl CheckpointCopier {
         &self,
         order: &CheckpointCopyOrder,
     ) -> Result<CheckpointRecord, FetchError> {
+        let _lock = self.lock_checkpoint(order.key());
+        match self.store.find_valid(order.job, &order.record) {
+            Some(copy) => Ok(copy),
+            None => self.fetch_from_holders(order),
+        }
+    }
+
+    /// Creates an empty directory for a download, if the disk has room for it.
+    pub(super) fn begin_download(
+        &self,
+        job: JobId,
+        record: &CheckpointRecord,
+    ) -> Result<PathBuf, FetchError> {
+        let disk_error =
+            |e: std::io::Error| FetchError::Transient(format!("the disk for copies: {e}"));
+        self.store.abandon(record.key(job));
+        if !self.store.has_space(record.bytes).map_err(disk_error)? {
+            let reason = format!("no room for {} bytes more", record.bytes);
+            return Err(FetchError::Transient(reason));
+        }
+        self.store.begin(record.key(job)).map_err(disk_error)
+    }
+
+    /// The caller must hold the checkpoint's lock.
+    pub(super) fn fetch_from_holders(
+        &self,
+        order: &CheckpointCopyOrder,
+    ) -> Result<CheckpointRecord, FetchError> {
         let job = order.job;
         let record = &order.record;
-        let _lock = self.lock_checkpoint(order.key());
-        if let Some(copy) = self.store.find_valid(job, record) {
-            return Ok(copy);
-        }
         if let Some(copy) = self.link_moved(job, record) {
             return Ok(copy);
         }
@@ -73,24 +109,17 @@ impl CheckpointCopier {
             let reason = "no reachable node has it";
             return Err(FetchError::Lost(reason.to_owned()));
         }
-        let disk_error =
-            |e: std::io::Error| FetchError::Transient(format!("the disk for copies: {e}"));
-        if !self.store.has_space(record.bytes).map_err(disk_error)? {
-            let reason = format!("no room for {} bytes more", record.bytes);
-            return Err(FetchError::Transient(reason));
-        }
-
-        let begin = || {
-            let dir = self.store.begin(order.key()).map_err(disk_error)?;
-            Ok(PartialCheckpoint::new(dir, &record.manifest_sha256))
+        let begin = || -> Result<PartialCheckpoint, FetchError> {
+            let dir = self.begin_download(job, record)?;
+            Ok(PartialCheckpoint::new(dir, None, &record.manifest_sha256))
         };
         let mut partial = begin()?;
         let mut reasons = Vec::new();
         let mut retryable = false;
         for holder in &order.holders {
-            let downloaded = self
-                .runtime
-                .block_on(self.download(order, holder, &mut partial));
+            let downloaded =
+                self.runtime
+                    .block_on(self.download(job, record, holder, &mut partial));
             let copy = downloaded.and_then(|()| {
                 let dir = partial.finish()?;
                 Ok(self.store.commit(job, record, dir)?)
@@ -124,9 +153,10 @@ impl CheckpointCopier {
     }
 
     /// Downloads from one holder, resuming where `partial` ends.
-    async fn download(
+    pub(super) async fn download(
         &self,
-        order: &CheckpointCopyOrder,
+        job: JobId,
+        record: &CheckpointRecord,
         holder: &CheckpointHolder,
         partial: &mut PartialCheckpoint,
     ) -> Result<(), TransferError> {
@@ -138,9 +168,10 @@ impl CheckpointCopier {
             .await
             .map_err(|error| TransferError::Unreachable(root_cause(&error)))?;
         let request = v1::ReadCheckpointRequest {
-            job: order.job.0,
-            record: Some((&order.record).into()),
+            job: job.0,
+            record: Some(record.into()),
             offset: partial.received_bytes(),
+            shard: partial.shard,
         };
         partial.begin_transfer();
         let mut client = CopiesClient::new(channel);

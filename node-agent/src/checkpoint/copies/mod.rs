@@ -4,47 +4,47 @@
 //! leader --copy this--> fetch --(Read, TLS between nodes)--> serve, on a node that has it
 //!                        `--> partial: STEP.part/ --checked, flushed, renamed--> store: JOB/EPOCH/STEP/ --> leader
 //! ```
-//! A checkpoint that a task resumes from is fetched the same way if it is not on this node.
+//! A checkpoint that a task resumes from is fetched the same way if it is not on this node, or merged from its shards,
+//! or downloaded from an object store. Each becomes a copy, which the leader drops when it is obsolete.
 //!
 //! Connections have a thread and a runtime of their own: encrypting a checkpoint must not delay a heartbeat.
 
 mod fetch;
+mod merge;
+mod object_store;
 mod partial;
 mod rate_limit;
+mod resume;
 pub(crate) mod serve;
 mod store;
 mod takeover;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use berth_agent_core::{AgentInput, DamagedCheckpoint, PrepareError};
-use berth_agent_protocol::LaunchTask;
+use berth_agent_core::AgentInput;
+use berth_object_store::Cancellation;
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
 use berth_tls::{ConnectionInfo, MasterDialler, NodeAcceptor, PeerAuth};
-use berth_types::{
-    AccessRole, CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord,
-    UnixAccount,
-};
+use berth_types::{AccessRole, CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
 use crate::attach::legacy_input;
 use crate::cache::CacheStore;
-use crate::checkpoint::files;
 use crate::config::{CopyConfig, join_host_port};
 use crate::daemon::event::{AgentEvent, EventSender};
-use crate::impersonate::as_account;
 use crate::layout::DataLayout;
 use crate::outputs::{MovedOutputs, OutputOffer};
-use crate::task::mounts::{self, TaskMounts};
+use crate::task::mounts::TaskMounts;
 use fetch::FetchError;
 pub(crate) use fetch::{DIAL_TIMEOUT, IDLE_TIMEOUT};
+use object_store::{MAX_UPLOADS, RecentOutage};
 use rate_limit::BandwidthLimiter;
 use serve::CopyService;
 use store::CopyDirectory;
@@ -53,6 +53,7 @@ use store::CopyDirectory;
 #[derive(Debug)]
 pub(crate) struct CheckpointCopier {
     store: Arc<CopyDirectory>,
+    layout: DataLayout,
     pub(crate) tls: MasterDialler,
     /// Accepts connections from other nodes, and from users for [`legacy_input`].
     acceptor: NodeAcceptor,
@@ -66,6 +67,9 @@ pub(crate) struct CheckpointCopier {
     events: EventSender,
     /// Limits background copying to one checkpoint at a time.
     background_slot: Arc<Semaphore>,
+    upload_slots: Semaphore,
+    /// By the core's id. Apart from `transfers`, whose lock is held during I/O, because the event loop uses it.
+    uploads: Mutex<BTreeMap<u64, Cancellation>>,
     transfers: Mutex<TransferState>,
     fetch_finished: Condvar,
 }
@@ -76,6 +80,7 @@ struct TransferState {
     in_flight: BTreeSet<CheckpointKey>,
     /// The number of fetches that a task is waiting for. While non-zero, the rate limit is suspended.
     urgent_fetches: u32,
+    outages: BTreeMap<CheckpointKey, RecentOutage>,
 }
 
 /// Releases what a fetch holds, when dropped.
@@ -127,7 +132,7 @@ impl CheckpointCopier {
             offer: Arc::clone(&offer),
             moved: Arc::clone(&moved),
             store: Arc::clone(&store),
-            layout,
+            layout: layout.clone(),
             cache,
         };
         let runtime = spawn_runtime_thread(async move {
@@ -142,6 +147,7 @@ impl CheckpointCopier {
 
         Ok(Arc::new(Self {
             store,
+            layout,
             tls,
             acceptor,
             runtime,
@@ -151,10 +157,13 @@ impl CheckpointCopier {
             moved,
             events,
             background_slot: Arc::new(Semaphore::new(1)),
+            upload_slots: Semaphore::new(MAX_UPLOADS),
+            uploads: Mutex::default(),
             transfers: Mutex::new(TransferState {
                 limiter: BandwidthLimiter::new(config.bandwidth, Instant::now()),
                 in_flight: BTreeSet::new(),
                 urgent_fetches: 0,
+                outages: BTreeMap::new(),
             }),
             fetch_finished: Condvar::new(),
         }))
@@ -190,7 +199,11 @@ impl CheckpointCopier {
                         tracing::info!(%job, step, "a checkpoint was copied here");
                         copier.report_inventory();
                     }
-                    Err(FetchError::Lost(reason) | FetchError::Transient(reason)) => {
+                    Err(
+                        FetchError::Lost(reason)
+                        | FetchError::Transient(reason)
+                        | FetchError::Outage(reason),
+                    ) => {
                         tracing::warn!(%job, step, reason, "a checkpoint cannot be copied here");
                         let checkpoint = order.key();
                         let failed = AgentInput::CopyFailed { checkpoint, reason };
@@ -213,71 +226,6 @@ impl CheckpointCopier {
         });
     }
 
-    /// Returns the newest checkpoint that a task can resume from, and any newer ones that are damaged. Prefers the
-    /// original, then a local copy, then a fetch. Blocks.
-    ///
-    /// # Errors
-    /// Fails if another node has a newer checkpoint but cannot serve it now. Falling back would lose work, and ranks on
-    /// other nodes may already have fetched it.
-    pub(crate) fn choose_resume_checkpoint(
-        &self,
-        launch: &LaunchTask,
-        account: Option<&UnixAccount>,
-    ) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareError> {
-        let mut damaged = Vec::new();
-        for record in launch.resume_from.iter() {
-            let verified = as_account(account, || files::verify_recorded(record));
-            let Err(local_error) = verified.map_err(PrepareError::node_error)? else {
-                return Ok((Some(record.clone()), damaged));
-            };
-            let holders = launch.holders.iter();
-            let holders = holders.filter(|h| (h.epoch, h.step) == (record.epoch, record.step));
-            let order = CheckpointCopyOrder {
-                job: launch.key.job,
-                record: record.clone(),
-                holders: holders.cloned().collect(),
-            };
-            let reason = match self.fetch_urgently(&order) {
-                Ok(mut copy) => {
-                    self.report_inventory();
-                    // Only the agent can enter the directory of copies.
-                    if account.is_some() {
-                        copy.path = self
-                            .mount_copy(launch, &copy, account)
-                            .map_err(PrepareError::node_error)?;
-                    }
-                    return Ok((Some(copy), damaged));
-                }
-                Err(FetchError::Transient(error)) => {
-                    let step = record.step;
-                    return Err(PrepareError::Fetch { step, error });
-                }
-                Err(FetchError::Lost(_)) if order.holders.is_empty() => local_error.to_string(),
-                Err(FetchError::Lost(remote_error)) => format!("{local_error}; {remote_error}"),
-            };
-            damaged.push(DamagedCheckpoint {
-                epoch: record.epoch,
-                step: record.step,
-                reason,
-            });
-        }
-        Ok((None, damaged))
-    }
-
-    /// Makes a copy readable by the task's account, and returns its path there.
-    fn mount_copy(
-        &self,
-        launch: &LaunchTask,
-        copy: &CheckpointRecord,
-        account: Option<&UnixAccount>,
-    ) -> std::io::Result<String> {
-        let task_mount = self.task_mounts.create(launch.key)?;
-        let dir = task_mount.join(copy.step.to_string());
-        mounts::link_tree(copy.path.as_ref(), &dir)?;
-        mounts::chown_to_account(&task_mount, account)?;
-        Ok(dir.display().to_string())
-    }
-
     fn transfers(&self) -> MutexGuard<'_, TransferState> {
         // Every update leaves the state consistent, so poisoning can be ignored.
         self.transfers
@@ -297,14 +245,12 @@ impl CheckpointCopier {
         }
     }
 
-    /// Fetches a checkpoint that a task is waiting for, with the rate limit suspended.
-    fn fetch_urgently(&self, order: &CheckpointCopyOrder) -> Result<CheckpointRecord, FetchError> {
+    fn suspend_rate_limit(&self) -> TransferGuard<'_> {
         self.transfers().urgent_fetches += 1;
-        let _guard = TransferGuard {
+        TransferGuard {
             copier: self,
             hold: TransferHold::RateLimitSuspension,
-        };
-        self.fetch(order)
+        }
     }
 
     pub(crate) fn throttle_delay(&self, bytes: usize, now: Instant) -> Duration {

@@ -13,6 +13,8 @@ use crate::checkpoint::files::{self, CheckpointError, MAX_MANIFEST_BYTES, io_err
 #[derive(Debug)]
 pub(super) struct PartialCheckpoint {
     dir: PathBuf,
+    /// Set if only one shard is downloaded.
+    pub(super) shard: Option<u32>,
     manifest_sha256: String,
     manifest: Vec<u8>,
     /// The manifest's file list; `None` until the manifest is complete.
@@ -28,10 +30,11 @@ fn invalid_manifest(reason: &str) -> CheckpointError {
 }
 
 impl PartialCheckpoint {
-    /// `dir` must be an empty directory.
-    pub(super) fn new(dir: PathBuf, manifest_sha256: &str) -> Self {
+    /// `dir` must be empty, apart from other shards.
+    pub(super) fn new(dir: PathBuf, shard: Option<u32>, manifest_sha256: &str) -> Self {
         Self {
             dir,
+            shard,
             manifest_sha256: manifest_sha256.to_owned(),
             manifest: Vec::new(),
             files: None,
@@ -107,7 +110,8 @@ impl PartialCheckpoint {
         if self.files_done < listed.len() {
             return Err(invalid_manifest("received less data than it lists"));
         }
-        files::write_manifest(&self.dir, &self.manifest).map_err(io_error("write the manifest"))?;
+        files::write_manifest(&self.dir, self.shard, &self.manifest)
+            .map_err(io_error("write the manifest"))?;
         Ok(&self.dir)
     }
 
@@ -118,14 +122,9 @@ impl PartialCheckpoint {
             let write_error = || io_error(format!("write `{}`", file.path));
             let (writer, written) = match &mut self.open_file {
                 Some(open_file) => open_file,
-                None => {
-                    let path = self.dir.join(files::relative_path(file)?);
-                    if let Some(parent) = path.parent() {
-                        std::fs::create_dir_all(parent).map_err(write_error())?;
-                    }
-                    let created = File::create_new(&path).map_err(write_error())?;
-                    self.open_file.insert((created, 0))
-                }
+                None => self
+                    .open_file
+                    .insert((files::create_file(&self.dir, file)?, 0)),
             };
             if *written < file.bytes {
                 return Ok(());

@@ -60,6 +60,7 @@ impl v1::copies_server::Copies for CopyService {
         let request = request.into_inner();
         let job = JobId(request.job);
         let offset = request.offset;
+        let shard = request.shard;
         let record = request
             .record
             .ok_or_else(|| Status::invalid_argument("no record"))?;
@@ -71,7 +72,7 @@ impl v1::copies_server::Copies for CopyService {
         crate::blocking::spawn(move || {
             ACTIVE_READS.fetch_add(1, Ordering::Relaxed);
             let serve_from = |path: &Path| {
-                locate(path, &record, uses_accounts(&layout))
+                locate(&layout, path, &record, shard)
                     .map(|checkpoint| send_checkpoint(&checkpoint, offset, &sender))
             };
             let serve_original = || {
@@ -134,10 +135,10 @@ impl v1::copies_server::Copies for CopyService {
     }
 }
 
-struct LocatedCheckpoint {
-    dir: PathBuf,
-    manifest_bytes: Vec<u8>,
-    manifest: CheckpointManifest,
+pub(super) struct LocatedCheckpoint {
+    pub(super) dir: PathBuf,
+    pub(super) manifest_bytes: Vec<u8>,
+    pub(super) manifest: CheckpointManifest,
 }
 
 /// Whether tasks on this node have run under their users' accounts.
@@ -166,15 +167,20 @@ fn checkpoint_owner(
     })
 }
 
-/// Returns the checkpoint at `path`, if its manifest has the hash in `record`.
-fn locate(path: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<LocatedCheckpoint> {
+/// Returns the checkpoint or shard at `path`, if its manifest has the hash in `record`.
+pub(super) fn locate(
+    layout: &DataLayout,
+    path: &Path,
+    record: &CheckpointRecord,
+    shard: Option<u32>,
+) -> Option<LocatedCheckpoint> {
     let dir = path.canonicalize().ok()?;
     // Require the current account to own the manifest. Otherwise a caller could plant one, whose hash it knows,
     // that lists another account's files.
-    let (manifest_bytes, manifest) = if has_accounts {
-        files::read_manifest_if_owner(&dir)?
+    let (manifest_bytes, manifest) = if uses_accounts(layout) {
+        files::read_manifest_if_owner(&dir, shard)?
     } else {
-        files::read_manifest(&dir).ok()?
+        files::read_manifest(&dir, shard).ok()?
     };
     let hash_matches = files::hex(&Sha256::digest(&manifest_bytes)) == record.manifest_sha256;
     hash_matches.then_some(LocatedCheckpoint {

@@ -20,7 +20,9 @@ impl CheckpointCopier {
                 tracing::warn!(job = %order.job, reason, "a damaged checkpoint is not taken over");
                 Ok(None)
             }
-            Err(FetchError::Transient(reason)) => Err(io::Error::other(reason)),
+            Err(FetchError::Transient(reason) | FetchError::Outage(reason)) => {
+                Err(io::Error::other(reason))
+            }
         }
     }
 

@@ -1,7 +1,11 @@
+mod durable;
+
 use std::path::Path;
 
+use berth_agent_core::{DamagedCheckpoint, PrepareError};
+use berth_agent_protocol::LaunchTask;
 use berth_tls::CertAuthority;
-use berth_types::{CertIdentity, CheckpointHolder, Epoch, JobId, Rank, TaskKey};
+use berth_types::{CertIdentity, CheckpointHolder, CheckpointRecord, Epoch, JobId, Rank, TaskKey};
 
 use super::*;
 use crate::checkpoint::files::tests::write_checkpoint;

@@ -364,7 +364,11 @@ impl NodeModel {
             | AgentEffect::Report { .. }
             | AgentEffect::RenewLease { .. }
             | AgentEffect::VerifyCheckpoint { .. }
-            | AgentEffect::PruneCheckpoints { .. }
+            | AgentEffect::VerifyShard { .. }
+            | AgentEffect::DiscardShards { .. }
+            | AgentEffect::StartUpload { .. }
+            | AgentEffect::CancelUpload { .. }
+            | AgentEffect::PruneCheckpoints(_)
             | AgentEffect::CopyCheckpoint(_)
             | AgentEffect::DropCopies(_)
             | AgentEffect::ArchiveOutputs { .. }

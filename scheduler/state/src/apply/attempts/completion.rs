@@ -43,7 +43,7 @@ pub const MAX_NODE_FAULTS: u32 = 100;
 
 /// The initial back-off after a node has failed to start an attempt.
 const START_FAULT_PAUSE_MS: u64 = 500;
-/// The pause before a job tries the store of its dataset again.
+/// The pause before a job tries its object store again.
 const STORE_OUTAGE_PAUSE_MS: u64 = 15_000;
 /// Pauses double up to 2^5 = 32 times the first.
 const MAX_DOUBLINGS: u32 = 5;
