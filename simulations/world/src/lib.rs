@@ -17,6 +17,7 @@
 //! experiments and training. The full mode (`run_full_mode`) uses whole replicas and agents, with a simulated network
 //! and disks. A test checks that both produce the same commands in the same order.
 
+mod bucket;
 mod checkers;
 mod client;
 mod digest;
@@ -47,7 +48,7 @@ pub use disk::DiskSpeed;
 pub use event_log::TAIL_LINES;
 pub use network::{NetworkCounts, NetworkRates};
 pub use options::{FaultKind, SeedOptions};
-pub use report::{ChaosJobCounts, ChaosViolation, SeedReport};
+pub use report::{ChaosJobCounts, ChaosViolation, DurablePath, SeedReport};
 pub use world::{FullModeResult, MaxLatencies, run_full_mode};
 
 /// Creates a master's policy. The argument is drawn from the seed, to choose among the available policies.

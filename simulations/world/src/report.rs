@@ -1,6 +1,6 @@
 //! The results of a chaos simulation run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::network::NetworkCounts;
@@ -57,6 +57,28 @@ pub struct ChaosJobCounts {
     pub resumed_steps: u64,
 }
 
+/// A case in the protocol of durable checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DurablePath {
+    WholeCommit,
+    ShardedCommit,
+    Pruning,
+    FailedUpload,
+    /// An upload was cancelled, or its agent died.
+    AbandonedUpload,
+    /// An upload went on after the next attempt had begun.
+    StaleUpload,
+    /// A request took effect, but its sender saw a failure.
+    LostAnswer,
+    /// A master used the store after it had ceased to lead.
+    DeposedLeader,
+    MergedShards,
+    Download,
+    /// A task resumed from the store after the original was lost.
+    DownloadOfLastCopy,
+    OutageAtResume,
+}
+
 /// The result of running one seed.
 #[derive(Clone, Debug)]
 pub struct SeedReport {
@@ -82,6 +104,8 @@ pub struct SeedReport {
     pub faults: BTreeMap<FaultKind, u64>,
     pub network: NetworkCounts,
     pub jobs: ChaosJobCounts,
+    /// The cases that the run has reached.
+    pub durable_paths: BTreeSet<DurablePath>,
     /// The first violation. `None` if the run passed.
     pub violation: Option<ChaosViolation>,
     /// The tail of the event log, or all of it in verbose mode.

@@ -105,6 +105,9 @@ pub(crate) struct PlannedJob {
 /// The role that runs until it is stopped.
 pub(crate) const SERVER_ROLE: &str = "server";
 
+/// The group whose ranks each save a shard, if they are on several nodes.
+pub(crate) const SHARDED_GROUP: &str = "sharded";
+
 /// All jobs of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct ChaosWorkload {

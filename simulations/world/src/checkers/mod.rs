@@ -18,11 +18,13 @@
 //! | [`dependencies`] | a job starts after its dependencies; an array's outcome matches its elements' |
 //! | [`workflows`] | a workflow is accepted whole or not at all |
 //! | [`steps`] | no outage ends a step; its start, input, signals, output and exit arrive once |
+//! | [`durable`] | durable checkpoints are whole and only advance; resumes use them; the last one is uploaded |
 //! | [`leaks`] | nothing stays allocated after the last job |
 
 pub(crate) mod dependencies;
 pub(crate) mod devices;
 pub(crate) mod duplicates;
+pub(crate) mod durable;
 pub(crate) mod epochs;
 pub(crate) mod events;
 pub(crate) mod exits;
@@ -57,6 +59,7 @@ pub(crate) struct Checkers {
     pub(crate) exits: exits::ExitChecker,
     pub(crate) generations: generations::GenerationChecker,
     pub(crate) duplicates: duplicates::DuplicateTaskChecker,
+    pub(crate) durable: durable::DurableChecker,
     pub(crate) tombstones: tombstones::StopChecker,
     pub(crate) finished: finished::FinishedJobChecker,
     pub(crate) dependencies: dependencies::DependencyChecker,
@@ -75,6 +78,7 @@ impl Checkers {
 
     /// Forgets what happened after `backup` was taken, when the cluster is restored from it.
     pub(crate) fn rewind(&mut self, backup: &State) {
+        self.durable.rewind(backup);
         self.submissions.rewind(backup);
         self.finished.rewind(backup.finished);
         self.events = events::EventChecker::default();

@@ -38,6 +38,10 @@ pub(crate) struct SimMachine {
     pub(crate) masters: KnownMasters,
     /// Copies of other machines' checkpoints.
     pub(crate) copies: BTreeSet<CheckpointKey>,
+    /// The shards of each checkpoint that tasks have written here. A whole checkpoint is shard 0.
+    pub(crate) originals: BTreeMap<CheckpointKey, BTreeSet<u32>>,
+    /// The ids of the agent's running uploads.
+    pub(crate) uploads: BTreeSet<u64>,
     /// How far the machine's clock is ahead of virtual time.
     pub(crate) skew_ms: u64,
     /// True while the agent looks for a master.
@@ -89,6 +93,8 @@ impl SimMachine {
             fence: Fence::default(),
             masters: KnownMasters::default(),
             copies: BTreeSet::new(),
+            originals: BTreeMap::new(),
+            uploads: BTreeSet::new(),
             skew_ms,
             dialing: false,
             socket: 0,
@@ -123,6 +129,20 @@ impl SimMachine {
             address: format!("{}:7601", self.spec.address),
             copies: self.copies.iter().copied().collect(),
         }
+    }
+
+    pub(crate) fn has_shard(&self, checkpoint: CheckpointKey, shard: u32) -> bool {
+        self.copies.contains(&checkpoint)
+            || self
+                .originals
+                .get(&checkpoint)
+                .is_some_and(|shards| shards.contains(&shard))
+    }
+
+    pub(crate) fn lose_disk(&mut self) {
+        self.keeper = SimKeeper::default();
+        self.copies.clear();
+        self.originals.clear();
     }
 
     /// Stores the master addresses sent by a leader, and starts using them.

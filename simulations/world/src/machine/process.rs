@@ -7,7 +7,7 @@ use berth_agent_protocol::LaunchTask;
 use berth_types::{CheckpointFile, TaskKey};
 
 use crate::rng::SimRng;
-use crate::workload::{ExitPattern, ProcessBehaviour, STEP_MS};
+use crate::workload::{ExitPattern, ProcessBehaviour, SHARDED_GROUP, STEP_MS};
 use crate::world::resizing::GenerationState;
 
 const SIGTERM_EXIT_CODE: i32 = 143;
@@ -96,9 +96,18 @@ impl SimProcess {
         self.first_step + now_ms.saturating_sub(self.started_ms) / STEP_MS
     }
 
+    pub(crate) fn saves_shards(&self) -> bool {
+        self.launch.group.name == SHARDED_GROUP && self.launch.node_names.len() > 1
+    }
+
     /// A checkpoint of the work done by now.
     pub(crate) fn checkpoint(&self, now_ms: u64) -> ReportedCheckpoint {
         let step = self.step(now_ms);
+        let (shard, shards) = if self.saves_shards() {
+            (self.key.rank.0, self.launch.world_size)
+        } else {
+            (0, 1)
+        };
         ReportedCheckpoint {
             step,
             path: format!("{}/step-{step}", self.checkpoint_dir),
@@ -108,8 +117,8 @@ impl SimProcess {
                 sha256: "0".repeat(64),
             }],
             save_ms: 10,
-            shard: 0,
-            shards: 1,
+            shard,
+            shards,
             trains_on: false,
         }
     }

@@ -3,21 +3,20 @@
 //! Each machine also runs a keeper: the process that owns the tasks, so that they survive an agent's crash.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, DamagedCheckpoint, PrepareError, PreparedTask,
 };
 use berth_agent_protocol::LaunchTask;
 use berth_types::outputs::{OutputOrder, OutputProgress};
-use berth_types::{
-    CheckpointCopyOrder, CheckpointKey, CheckpointRecord, Epoch, HealthCheck, JobId, Rank,
-};
+use berth_types::{CheckpointCopyOrder, CheckpointKey, HealthCheck, Rank};
 
+use super::object_store::StoreEvent;
 use super::{ChaosEvent, ChaosSim, EPOCH_MS};
 use crate::client::{AdminOperation, CallPurpose};
-use crate::digest::StableHasher;
 use crate::event_log::Actor;
-use crate::machine::{AgentInstance, SimKeeper, SimMachine};
+use crate::machine::{AgentInstance, SimMachine};
 use crate::stream::StreamFrame;
 
 const AGENT_TICK_MS: u64 = 100;
@@ -27,7 +26,6 @@ const FENCED_RETRY_MS: u64 = 500;
 const MACHINE_DOWNTIME_MS: RangeInclusive<u64> = 1_000..=30_000;
 const DIAL_DELAY_MS: RangeInclusive<u64> = 0..=100;
 const CHECKPOINT_COPY_MS: RangeInclusive<u64> = 10..=500;
-const CHECKPOINT_VERIFY_MS: RangeInclusive<u64> = 5..=50;
 /// The duration of local work whose latency is not modelled.
 const LOCAL_WORK_MS: u64 = 1;
 /// Probability that a power failure also destroys the disk.
@@ -118,8 +116,7 @@ impl ChaosSim<'_> {
         self.log_event(Actor::Machine(index), "loses power", [0; 4]);
         self.replace_keeper(index);
         if self.rng.machine.chance(DISK_LOSS_PER_MILLE) {
-            self.machines[index].keeper = SimKeeper::default();
-            self.machines[index].copies.clear();
+            self.machines[index].lose_disk();
         }
         if let Some(session) = session {
             // Nothing closes the connection, so the master only notices when its keepalive fails.
@@ -135,6 +132,7 @@ impl ChaosSim<'_> {
             return;
         }
         machine.agent_boot += 1;
+        machine.uploads.clear();
         machine.agent_socket = machine.socket;
         machine.skew_ms = self.rng.machine.between(0, self.options.skew_ms);
         machine.dialing = false;
@@ -258,32 +256,34 @@ impl ChaosSim<'_> {
             }
             AgentEffect::SaveFence(fence) => self.machines[machine].fence = fence,
             AgentEffect::SaveMasters(learned) => self.machines[machine].learn_masters(learned),
-            AgentEffect::Prepare { launch } => self.schedule_prepared(agent, &launch),
+            AgentEffect::Prepare { launch } => self.schedule_prepared(agent, launch),
             AgentEffect::Spawn { .. }
             | AgentEffect::Signal { .. }
             | AgentEffect::PersistExit { .. }
             | AgentEffect::Forget { .. }
             | AgentEffect::RenewLease { .. } => self.send_to_keeper(agent, effect),
-            AgentEffect::VerifyCheckpoint {
-                job,
-                epoch,
-                step,
-                path,
-                save_ms,
-                ..
-            } => self.verify_checkpoint(agent, job, epoch, step, path, save_ms),
+            AgentEffect::VerifyCheckpoint { .. } | AgentEffect::VerifyShard { .. } => {
+                self.verify_checkpoint(agent, effect)
+            }
+            AgentEffect::PruneCheckpoints(order) => self.prune_checkpoints(machine, &order),
+            AgentEffect::DiscardShards { key, .. } => {
+                self.machines[machine].originals.remove(&key);
+            }
+            AgentEffect::StartUpload { id, order } => self.start_upload(agent, id, order),
+            AgentEffect::CancelUpload { id } => {
+                self.machines[machine].uploads.remove(&id);
+            }
             AgentEffect::SendToTask { key, message } => self.send_to_task(machine, key, &message),
-            // Simulated checkpoints are not sharded.
-            AgentEffect::PruneCheckpoints { .. } | AgentEffect::JoinCheckpoint { .. } => {}
             AgentEffect::CopyCheckpoint(order) => self.copy_checkpoint(agent, order),
             AgentEffect::DropCopies(keys) => self.drop_copies(agent, &keys),
             // Simulated tasks have no output.
             AgentEffect::ArchiveOutputs { .. } => {}
             AgentEffect::SaveOutputs(order) => self.save_outputs(agent, order),
-            // Simulated agents have no GPU driver and no hooks, and do not offer reboots.
+            // Simulated agents have no GPU driver, hooks or shared directories, and do not offer reboots.
             AgentEffect::PollGpus { .. }
             | AgentEffect::KillProcess { .. }
             | AgentEffect::RunHook(_)
+            | AgentEffect::JoinCheckpoint { .. }
             | AgentEffect::CheckDriver { .. }
             | AgentEffect::Reboot => {}
             // These have no effect on simulated processes.
@@ -313,8 +313,12 @@ impl ChaosSim<'_> {
         self.schedule_agent_input(agent, 0, AgentInput::OutputProgress(done));
     }
 
-    fn schedule_prepared(&mut self, agent: AgentInstance, launch: &LaunchTask) {
-        let result = self.prepare(launch);
+    fn schedule_prepared(&mut self, agent: AgentInstance, launch: Arc<LaunchTask>) {
+        if launch.has_durable_checkpoints() && !launch.resume_from.is_empty() {
+            self.send_to_store(StoreEvent::Resume { agent, launch });
+            return;
+        }
+        let result = self.prepare(agent.machine, &launch);
         let (min_ms, max_ms) = self.options.local.prepare_ms;
         let delay = self.rng.machine.between(min_ms, max_ms);
         let key = launch.key;
@@ -338,13 +342,15 @@ impl ChaosSim<'_> {
         self.abort_agent_end(session, false);
     }
 
-    /// Copies a checkpoint, which succeeds if any of its holders has power.
+    /// Copies a checkpoint, which succeeds if any of its holders has power. In runs with a store, it must also
+    /// still have the checkpoint.
     fn copy_checkpoint(&mut self, agent: AgentInstance, order: CheckpointCopyOrder) {
         let checkpoint = order.key();
         let delay = self.rng.machine.in_range(CHECKPOINT_COPY_MS);
         let can_serve = |machine: &SimMachine| {
             let mut holders = order.holders.iter();
-            machine.has_power && holders.any(|holder| holder.node == machine.spec.name)
+            let has_files = !self.store.is_enabled || machine.has_shard(checkpoint, 0);
+            machine.has_power && has_files && holders.any(|holder| holder.node == machine.spec.name)
         };
         if !self.machines.iter().any(can_serve) {
             let reason = "nobody is there".to_owned();
@@ -374,34 +380,6 @@ impl ChaosSim<'_> {
         self.schedule_agent_input(agent, LOCAL_WORK_MS, input);
     }
 
-    /// Verification always succeeds, because no file corruption is simulated here.
-    fn verify_checkpoint(
-        &mut self,
-        agent: AgentInstance,
-        job: JobId,
-        epoch: Epoch,
-        step: u64,
-        path: String,
-        save_ms: u64,
-    ) {
-        let record = CheckpointRecord {
-            epoch,
-            step,
-            path,
-            bytes: 1_000,
-            manifest_sha256: format!("{job}-{epoch}-{step}"),
-            save_ms,
-        };
-        let delay = self.rng.machine.in_range(CHECKPOINT_VERIFY_MS);
-        let input = AgentInput::CheckpointVerified {
-            job,
-            epoch,
-            step,
-            result: Ok(record),
-        };
-        self.schedule_agent_input(agent, delay, input);
-    }
-
     /// Sends a request to the keeper with a random delay, preserving order.
     fn send_to_keeper(&mut self, agent: AgentInstance, effect: AgentEffect) {
         let arrival_ms = self.now() + self.rng.machine.between(0, self.options.local.order_ms);
@@ -428,7 +406,11 @@ impl ChaosSim<'_> {
     }
 
     /// Prepares a launch: may inject a port conflict, and picks the newest undamaged checkpoint to resume from.
-    fn prepare(&mut self, launch: &LaunchTask) -> Result<PreparedTask, PrepareError> {
+    pub(super) fn prepare(
+        &mut self,
+        machine: usize,
+        launch: &LaunchTask,
+    ) -> Result<PreparedTask, PrepareError> {
         // Only rank 0 listens on the gang's port.
         let may_fail = self.healing.is_none() && launch.key.rank == Rank(0);
         if may_fail && self.rng.machine.chance(self.options.spawn_fault_per_mille) {
@@ -436,16 +418,12 @@ impl ChaosSim<'_> {
             return Err(PrepareError::PortInUse { port });
         }
 
-        let behaviour = self.workload.behaviour(launch);
-        let damaged_per_mille = behaviour.map_or(0, |behaviour| behaviour.damaged_per_mille);
         let mut prepared = PreparedTask {
             checkpoint_dir: format!("/checkpoints/{}/{}", launch.key.job, launch.key.epoch),
             ..PreparedTask::default()
         };
         for record in launch.resume_from.iter() {
-            // Damage follows from the manifest's hash, so every rank finds the same checkpoints damaged.
-            let digest = StableHasher::hash_bytes(record.manifest_sha256.as_bytes());
-            if digest % 1_000 >= u64::from(damaged_per_mille) {
+            if self.fetch_checkpoint(machine, launch, record)? {
                 prepared.resume = Some(record.clone());
                 break;
             }
@@ -464,6 +442,14 @@ impl ChaosSim<'_> {
             "a job resumes from its newest checkpoint",
             || format!("{:?} was handed {records:?}", launch.key),
         );
+        if !launch.joins {
+            let verdict = self.checkers.durable.on_resume(
+                &self.latest.state,
+                launch.key,
+                prepared.resume.as_ref(),
+            );
+            self.record_verdict(verdict);
+        }
         Ok(prepared)
     }
 }

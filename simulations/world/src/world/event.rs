@@ -8,6 +8,7 @@ use berth_state::FinishedJob;
 use berth_types::{MasterId, TaskKey};
 use bytes::Bytes;
 
+use super::object_store::StoreEvent;
 use crate::machine::AgentInstance;
 use crate::master_host::WaitingClient;
 use crate::options::FaultKind;
@@ -127,6 +128,7 @@ pub(crate) enum ChaosEvent {
     Process(PowerCycle, TaskKey, ProcessEvent),
     /// A keeper checks whether its lease has expired.
     KeeperLease(PowerCycle),
+    Store(StoreEvent),
     /// A client chooses its next call.
     ClientActs(usize),
     /// A client's call reaches a master.

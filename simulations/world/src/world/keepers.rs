@@ -160,14 +160,16 @@ impl ChaosSim<'_> {
         if process.behaviour.has_imports {
             schedule(now + POLL_INTERVAL_MS, ProcessEvent::Polls);
         }
-        // Only rank 0 reports checkpoints and progress.
-        if key.rank != Rank(0) {
+        // Only rank 0 reports checkpoints and progress, unless each rank has a shard.
+        if key.rank != Rank(0) && !process.saves_shards() {
             return;
         }
         if let Some(ms) = process.behaviour.checkpoint_ms {
             schedule(now + ms, ProcessEvent::Reports(ProcessReport::Checkpoint));
         }
-        if let Some(ms) = process.behaviour.progress_ms {
+        if let Some(ms) = process.behaviour.progress_ms
+            && key.rank == Rank(0)
+        {
             schedule(now + ms, ProcessEvent::Reports(ProcessReport::Progress));
         }
     }

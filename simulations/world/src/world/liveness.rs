@@ -75,6 +75,7 @@ impl ChaosSim<'_> {
         self.check_duplicate_tasks();
         self.poll_member_change();
         self.poll_pool();
+        self.poll_store();
         self.restore_if_due();
         self.check_master_discovery();
         let verdict = self.advance_pods();
@@ -229,6 +230,7 @@ impl ChaosSim<'_> {
             && self.steps.are_done()
             && self.member_change.is_none()
             && self.is_pool_settled()
+            && !self.awaits_last_uploads()
             && self.masters_agree()
             && self.keepers_are_empty()
         {
@@ -286,12 +288,12 @@ impl ChaosSim<'_> {
         let mut kubelets = state.nodes.values().flat_map(|node| &node.kubelet);
         let is_backing_off =
             !state.pods.is_empty() && kubelets.any(|kubelet| !kubelet.rejection.is_empty());
-        // The pool has a deadline of its own.
-        let awaits_pool = !self.is_pool_settled();
+        // The pool and the store have deadlines of their own.
+        let is_settling = !self.is_pool_settled() || self.awaits_last_uploads();
         let Some(healing) = self.healing.as_mut() else {
             return;
         };
-        if progress != healing.progress || is_backing_off || awaits_pool {
+        if progress != healing.progress || is_backing_off || is_settling {
             healing.progress = progress;
             healing.progressed_ms = now;
         }
@@ -457,6 +459,7 @@ impl ChaosSim<'_> {
     fn final_checks(&self) -> Result<(), ChaosViolation> {
         leaks::check(&self.latest.state, &self.machines)?;
         self.checkers.exits.check_against_machines(&self.machines)?;
+        self.checkers.durable.check_last_uploads(&self.machines)?;
         self.check_notifications()?;
         self.checkers
             .workflows

@@ -201,6 +201,7 @@ impl ChaosSim<'_> {
         if is_latest {
             let verdict = self.checkers.on_new_state(&self.latest.state);
             self.record_verdict(verdict);
+            self.check_durable_checkpoints();
         }
     }
 
@@ -282,7 +283,7 @@ impl ChaosSim<'_> {
                     .schedule_in(FETCH_AFTER_GAP_MS, ChaosEvent::HistoryFetch(master));
             }
             Effect::Provide { node, request, .. } => self.call_provider(master, node, request),
-            Effect::AskStore(_) => {}
+            Effect::AskStore(request) => self.ask_store(master, request),
             Effect::Publish(_) if self.hosts[host_index].cluster == ClusterKind::Impostor => {}
             Effect::Publish(events) => {
                 let verdict = self.checkers.events.on_published(&events);

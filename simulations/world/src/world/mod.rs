@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | masters | `masters` (replicas), `peers` (messages, history), `operations` (membership), `restore` (backups) |
 //! | nodes | `agents`, `keepers` (processes), `streams` (connections), `discovery` (of masters), `pool` (a provider) |
+//! | storage | `checkpoints` (on disks, and resuming), `object_store` (uploads, commits, pruning) |
 //! | clients | `clients` (calls and their checks), `workflows`, `services`, `notifications`, `pods`, `steps` |
 //! | workloads | `batch` (scripts), `resizing` (elastic jobs), `roles`, `teams`, `replay` (recorded traces) |
 //! | phases | `setup`, then `faults` (injection), then `liveness` (healing and final checks) |
 
 pub(crate) mod agents;
 mod batch;
+mod checkpoints;
 mod clients;
 mod discovery;
 mod event;
@@ -18,6 +20,7 @@ mod keepers;
 mod liveness;
 mod masters;
 mod notifications;
+mod object_store;
 mod operations;
 mod peers;
 mod pods;
@@ -134,6 +137,7 @@ pub(crate) struct ChaosSim<'p> {
     /// The leader will be interrupted at one of the next steps of an operation.
     interruption_armed: bool,
     pool: pool::PoolModel,
+    store: object_store::StoreModel,
     restore: restore::RestoreProgress,
     /// Log index by which the latest membership change was applied.
     pub(crate) member_change_index: u64,
@@ -257,6 +261,7 @@ impl ChaosSim<'_> {
             ChaosEvent::MachineStarts(machine) => self.on_machine_starts(machine),
             ChaosEvent::Process(boot, key, event) => self.on_process_event(boot, key, event),
             ChaosEvent::KeeperLease(boot) => self.on_keeper_lease(boot),
+            ChaosEvent::Store(event) => self.on_store_event(event),
             ChaosEvent::ClientActs(client) => self.on_client_acts(client),
             ChaosEvent::CallArrives {
                 host,
@@ -303,6 +308,7 @@ impl ChaosSim<'_> {
             faults: self.fault_counts,
             network: self.network.counts,
             jobs,
+            durable_paths: self.store.reached,
             violation: self.violation,
             lines: self.log.lines(),
         }

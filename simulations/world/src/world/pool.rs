@@ -11,7 +11,7 @@ use berth_types::DrainCause;
 use super::operations::OPERATIONS_FINISH;
 use super::{ChaosEvent, ChaosSim, HostBoot};
 use crate::event_log::Actor;
-use crate::machine::{SimKeeper, SimMachine};
+use crate::machine::SimMachine;
 use crate::master_host::ClusterKind;
 use crate::options::FaultKind;
 
@@ -152,8 +152,7 @@ impl ChaosSim<'_> {
         }
         self.pool.instances.remove(&machine);
         self.cut_power(machine);
-        self.machines[machine].keeper = SimKeeper::default();
-        self.machines[machine].copies.clear();
+        self.machines[machine].lose_disk();
     }
 
     /// True if no operation is recorded, and every instance is a live node that its pool keeps.

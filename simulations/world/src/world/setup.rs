@@ -8,6 +8,7 @@ use berth_replica::{Bootstrap, ReplicaConfig};
 use berth_state::State;
 use berth_types::{MasterId, NodeSpec};
 
+use super::object_store::StoreModel;
 use super::{AppliedState, CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, RngStreams, RunCounters};
 use crate::ChaosPolicyFactory;
 use crate::checkers::Checkers;
@@ -57,6 +58,7 @@ impl<'p> ChaosSim<'p> {
         }
 
         let mut sim = ChaosSim::empty(options, workload, policies, verbose);
+        sim.add_object_store(nodes.len());
         sim.add_masters();
         sim.add_machines(nodes, &mut rng);
         sim.add_clients();
@@ -118,6 +120,7 @@ impl<'p> ChaosSim<'p> {
             member_call_queued_ms: 0,
             interruption_armed: false,
             pool: Default::default(),
+            store: StoreModel::new(seed),
             restore: Default::default(),
             member_change_index: 0,
             healing: None,

@@ -81,7 +81,38 @@ fn steps_complete_despite_broken_connections() {
 }
 
 mod full_size {
+    use std::collections::BTreeSet;
+
+    use berth_world::DurablePath;
+
     use super::*;
+
+    #[test]
+    fn seeds_reach_every_path_of_durable_checkpoints() {
+        let mut missing = BTreeSet::from([
+            DurablePath::WholeCommit,
+            DurablePath::ShardedCommit,
+            DurablePath::Pruning,
+            DurablePath::FailedUpload,
+            DurablePath::AbandonedUpload,
+            DurablePath::StaleUpload,
+            DurablePath::LostAnswer,
+            DurablePath::DeposedLeader,
+            DurablePath::MergedShards,
+            DurablePath::Download,
+            DurablePath::DownloadOfLastCopy,
+            DurablePath::OutageAtResume,
+        ]);
+        // These seeds have a store. They keep the faults that they draw.
+        for seed in (0..700).filter(|seed| seed % 7 >= 5) {
+            let report = run_to_recovery(SeedOptions::from_seed(seed));
+            missing.retain(|path| !report.durable_paths.contains(path));
+            if missing.is_empty() {
+                return;
+            }
+        }
+        panic!("no seed reaches {missing:?}");
+    }
 
     /// One gang has eight workers per machine. The other has all its workers on one machine.
     #[test]
