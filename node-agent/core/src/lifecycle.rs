@@ -160,7 +160,7 @@ impl AgentCore {
                 let mut meta = TaskMetadata::from_launch(&launch, prepared.checkpoint_dir.clone());
                 meta.hook_variables = std::mem::take(&mut task.meta.hook_variables);
                 task.meta = meta.clone();
-                task.damaged = prepared.damaged.clone();
+                task.damaged = prepared.scoped_damage(&launch);
                 self.events.extend(damaged_events(key, task));
                 task.phase = LocalPhase::Spawning(launch.clone(), prepared.clone());
                 let fence = meta.fence;

@@ -1,5 +1,7 @@
 //! The result of preparing a task before it starts.
 
+use berth_agent_protocol::LaunchTask;
+use berth_types::cause::DamageScope;
 use berth_types::{CheckpointRecord, Epoch};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -20,6 +22,30 @@ pub struct PreparedTask {
     pub damaged: Vec<DamagedCheckpoint>,
     /// Working directory; empty for the task's own directory.
     pub work_dir: String,
+}
+
+impl PreparedTask {
+    /// The damaged checkpoints, marked if their launch named no copy in the job's store.
+    pub(crate) fn scoped_damage(&self, launch: &LaunchTask) -> Vec<DamagedCheckpoint> {
+        let mut all = self.damaged.clone();
+        let Some(stores) = launch
+            .stores
+            .as_ref()
+            .filter(|stores| stores.durable_checkpoints)
+        else {
+            return all;
+        };
+        for damaged in &mut all {
+            let has_tried_store = stores.resume_sources.iter().any(|source| {
+                (source.epoch, source.step) == (damaged.epoch, damaged.step)
+                    && source.durable.is_some()
+            });
+            if !has_tried_store {
+                damaged.reason.insert_str(0, DamageScope::NODES_PREFIX);
+            }
+        }
+        all
+    }
 }
 
 /// A registered checkpoint that did not verify.

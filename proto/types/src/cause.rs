@@ -153,6 +153,26 @@ impl GpuFaultCause {
     }
 }
 
+/// Which copies of a checkpoint a report of damage covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DamageScope {
+    /// The node knew of no copy in a store, but an upload may have ended since its launch.
+    Nodes,
+    Everywhere,
+}
+
+impl DamageScope {
+    pub const NODES_PREFIX: &str = "no node has it intact: ";
+
+    pub fn from_reason(reason: &str) -> Self {
+        if reason.starts_with(Self::NODES_PREFIX) {
+            Self::Nodes
+        } else {
+            Self::Everywhere
+        }
+    }
+}
+
 /// Why an attempt was evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionCause {

@@ -60,6 +60,17 @@ fn restart_finds_shards_on_their_nodes_and_older_steps_in_the_store() {
     };
     assert_eq!(fixture.make_durable(20), pruning);
 
+    // The launch did not name the store's copy, so its node knows nothing against that.
+    let missing = TaskEvent::CheckpointDamaged {
+        job: JOB,
+        epoch: Epoch(1),
+        step: 20,
+        reason: berth_types::cause::DamageScope::NODES_PREFIX.into(),
+    };
+    fixture.send_from(fixture.nodes[0], missing);
+    assert_eq!(fixture.resumed_step(), Some(10));
+    assert_eq!(steps(&fixture.store().checkpoints), [20, 10]);
+
     let damaged = TaskEvent::CheckpointDamaged {
         job: JOB,
         epoch: Epoch(1),

@@ -4,6 +4,7 @@
 //! may arrive after the last exit status, and dropping it would only lose work. Once a newer epoch exists, checkpoints
 //! of older ones are rejected.
 
+use berth_types::cause::DamageScope;
 use berth_types::{AttemptEnd, CheckpointKey, CheckpointRecord, Epoch, JobId, JobProgress};
 
 use super::completion::EXIT_REQUEUE;
@@ -101,6 +102,11 @@ impl Transition<'_> {
             step,
         };
         let mut known = self.state.known_checkpoints(job);
+        let spares_store = self.state.job_stores.contains_key(&id)
+            && DamageScope::from_reason(reason) == DamageScope::Nodes;
+        if spares_store {
+            known.retain(|record| !record.is_durable());
+        }
         if !known.iter().any(|record| is_target(record)) {
             return Err(Rejection::NoSuchCheckpoint {
                 job: id,
@@ -113,7 +119,9 @@ impl Transition<'_> {
         }
         let fallback = known.iter().find(|c| c.key(id) < key).map(|c| c.step);
         if let Some(store) = self.state.job_store_mut(id) {
-            store.checkpoints.retain(|record| !is_target(record));
+            store
+                .checkpoints
+                .retain(|record| spares_store || !is_target(record));
             store.upload.take_if(|upload| upload.checkpoint == key);
         }
         let mut falls_back = false;
