@@ -452,6 +452,7 @@ fn build_shared(
         dialler,
         acceptor,
         data_dir: Arc::from(config.data_dir.as_path()),
+        train_objective: config.train_objective,
         user_config: Arc::new(config.users.clone()),
         notifications: Arc::new(config.notifications.clone()),
         object_store: Arc::new(config.object_store.clone()),

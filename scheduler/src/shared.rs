@@ -71,6 +71,7 @@ pub(crate) struct MasterContext {
     pub(crate) acceptor: Option<Arc<MasterAcceptor>>,
     /// Also the place for temporary files.
     pub(crate) data_dir: Arc<Path>,
+    pub(crate) train_objective: &'static str,
     pub(crate) user_config: Arc<UsersConfig>,
     pub(crate) notifications: Arc<NotificationConfig>,
     pub(crate) object_store: Arc<ObjectStoreConfig>,

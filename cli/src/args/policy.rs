@@ -37,9 +37,9 @@ pub(crate) enum PolicySubcommand {
         /// Evaluate this artifact instead of training one
         #[arg(long, value_name = "FILE")]
         candidate: Option<PathBuf>,
-        /// What to minimise and evaluate; the masters' `train_objective` does not apply
-        #[arg(long, value_parser = [DEFAULT_OBJECTIVE, "slowdown"], default_value = DEFAULT_OBJECTIVE)]
-        objective: String,
+        /// What to minimise and evaluate [default: the masters' `train_objective`]
+        #[arg(long, value_parser = [DEFAULT_OBJECTIVE, "slowdown"])]
+        objective: Option<String>,
         /// Print the evaluation without rolling out the candidate
         #[arg(long)]
         dry_run: bool,

@@ -82,7 +82,7 @@ convert! {
         before = wire.before.map(TryInto::try_into).transpose()?,
         artifacts,
         stats as tally: or_default,
-        trial, learned, replay,
+        trial, learned, replay, train_objective,
     }
     flatten placement: PlacementReport { speeds, degraded, runtime_errors }
 }

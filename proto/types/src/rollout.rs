@@ -238,6 +238,9 @@ pub struct PolicyView {
     /// The replay from the last training run.
     #[serde(default)]
     pub replay: Option<WeekReplay>,
+    /// What training minimises. The master that answers the client sets it, unless it is older than 0.5.0.
+    #[serde(default)]
+    pub train_objective: String,
 }
 
 /// Statistics on the learned policy's decisions since its last change, or since the leader was elected.

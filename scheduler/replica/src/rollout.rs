@@ -138,6 +138,7 @@ impl Leader<'_> {
             learned: self.state.learned_state.counts(),
             placement: self.stored_report(PlacementReport::KEY).unwrap_or_default(),
             replay: self.stored_report(WeekReplay::KEY),
+            train_objective: String::new(),
         }
     }
 

@@ -42,6 +42,7 @@ impl v1::policies_server::Policies for PoliciesService {
             ..to_policy_artifact(learned::shipped(), Vec::new())
         };
         rollout.get_mut().artifacts.insert(0, (&shipped).into());
+        rollout.get_mut().train_objective = self.0.train_objective.into();
         Ok(rollout)
     }
 

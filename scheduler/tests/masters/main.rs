@@ -7,6 +7,7 @@ mod gangs;
 mod keys;
 mod metrics;
 mod one_master;
+mod policies;
 mod rejections;
 mod released;
 mod roles;

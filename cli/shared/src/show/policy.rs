@@ -67,6 +67,7 @@ pub fn rollout(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
             "degraded": policy.placement.degraded,
             "runtime_errors": runtime_errors(&policy.placement),
             "replay": policy.replay.map(replay_json),
+            "train_objective": policy.train_objective,
         }),
         names: vec![policy.stage.mode.name().to_owned()],
     }

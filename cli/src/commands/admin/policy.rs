@@ -28,7 +28,8 @@ pub(crate) async fn run(context: &CommandContext, action: Option<PolicySubcomman
             objective,
             dry_run,
         } => {
-            return super::train::run(context, candidate.as_deref(), &objective, dry_run).await;
+            return super::train::run(context, candidate.as_deref(), objective.as_deref(), dry_run)
+                .await;
         }
         PolicySubcommand::Explain { job } => return explain(context, &job).await,
         PolicySubcommand::Load { file, why } => (PolicyChange::Load(read_artifact(&file)?), why),

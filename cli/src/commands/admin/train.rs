@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use berth_cli_shared::backup;
 use berth_cli_shared::whatif::private_snapshot_dir;
-use berth_types::TrainingResult;
+use berth_types::{PolicyView, TrainingResult};
 use serde_json::json;
 
 use crate::args::DEFAULT_OBJECTIVE;
@@ -27,12 +27,19 @@ fn read_results(dir: &Path) -> Result<(TrainingResult, Vec<u8>), CliError> {
     Ok((training, read(TrainingResult::CANDIDATE)?))
 }
 
-fn add_options(trainer: &mut Command, candidate: Option<&Path>, objective: &str) {
+fn add_options(
+    trainer: &mut Command,
+    policy: &PolicyView,
+    candidate: Option<&Path>,
+    objective: Option<&str>,
+) {
+    trainer.args(["--policy", &policy.configured]);
     if let Some(file) = candidate {
         trainer.arg("--candidate").arg(file);
     }
-    // Older trainers reject `--objective`.
-    if objective != DEFAULT_OBJECTIVE {
+    let objective = objective.unwrap_or(&policy.train_objective);
+    // Older masters name no objective, and older trainers reject `--objective`.
+    if !objective.is_empty() && objective != DEFAULT_OBJECTIVE {
         trainer.args(["--objective", objective]);
     }
 }
@@ -40,7 +47,7 @@ fn add_options(trainer: &mut Command, candidate: Option<&Path>, objective: &str)
 pub(super) async fn run(
     context: &CommandContext,
     candidate: Option<&Path>,
-    objective: &str,
+    objective: Option<&str>,
     dry_run: bool,
 ) -> CliResult {
     let program = find_binary(TRAINER)?;
@@ -53,8 +60,8 @@ pub(super) async fn run(
     command.args(TrainingResult::ARGUMENTS);
     command.arg("--trace").arg(&history);
     command.arg("--out").arg(scratch.path());
-    command.args(["--policy", &client.policy().await?.configured]);
-    add_options(&mut command, candidate, objective);
+    let policy = client.policy().await?;
+    add_options(&mut command, &policy, candidate, objective);
     if !context.printer.is_human_readable() {
         // The trainer's report would corrupt machine-readable output.
         command.stdout(Stdio::null());
@@ -101,13 +108,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trainer_gets_the_objective_unless_it_is_the_default() {
-        let mut trainer = Command::new(TRAINER);
-        add_options(&mut trainer, None, DEFAULT_OBJECTIVE);
-        assert_eq!(trainer.get_args().len(), 0);
-
-        add_options(&mut trainer, Some(Path::new("ours")), "slowdown");
-        let options: Vec<_> = trainer.get_args().collect();
-        assert_eq!(options, ["--candidate", "ours", "--objective", "slowdown"]);
+    fn trainer_gets_the_masters_objective_unless_the_flag_overrides_it() {
+        for (configured, flag, expected) in [
+            ("", None, ""),
+            (DEFAULT_OBJECTIVE, None, ""),
+            ("slowdown", None, " --objective slowdown"),
+            ("slowdown", Some(DEFAULT_OBJECTIVE), ""),
+            (DEFAULT_OBJECTIVE, Some("slowdown"), " --objective slowdown"),
+        ] {
+            let policy = PolicyView {
+                configured: "fifo".into(),
+                train_objective: configured.into(),
+                ..PolicyView::default()
+            };
+            let mut trainer = Command::new(TRAINER);
+            add_options(&mut trainer, &policy, Some(Path::new("ours")), flag);
+            let options = Vec::from_iter(trainer.get_args().map(std::ffi::OsStr::to_string_lossy));
+            assert_eq!(
+                options.join(" "),
+                format!("--policy fifo --candidate ours{expected}")
+            );
+        }
     }
 }
