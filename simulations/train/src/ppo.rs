@@ -41,6 +41,7 @@ pub struct PpoOptions {
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
     /// Initial weights. By default, the agent starts as a clone of the rule, and the other networks stay as shipped.
+    /// With --prices, the sizing network starts from zero, and the agent stays as shipped.
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
     /// Train the job-sizing network instead, by gradient-free search, on elastic jobs whose resize cost ranges from under a

@@ -6,7 +6,7 @@ mod feature_stats;
 use std::io::Write;
 
 use berth_policy::learned::features::SCHEMA;
-use berth_policy::learned::{FeatureStats, LearnedPolicy, ModelArtifact};
+use berth_policy::learned::{FeatureStats, LearnedPolicy, ModelArtifact, shipped};
 use berth_sim::load::sia::SiaOptions;
 use berth_sim::runner::{RunInterrupted, in_parallel};
 use berth_sim::statistics::mean_or_zero;
@@ -143,6 +143,10 @@ impl SearchTask for SizingTask {
     fn artifact(&self, weights: &[f64], recipe: String, costs: &[f64]) -> Vec<u8> {
         let mut artifact = with_sizing_weights(&self.start, weights);
         artifact.retired.clear();
+        // A file replaces all of a cluster's weights, so one without an agent would hand placement back to the rule.
+        if artifact.agent.is_none() {
+            artifact.agent = shipped().agent;
+        }
         artifact.card.feature_stats = Some(self.feature_stats.clone());
         artifact.card.version = format!("queues-{}", &artifact.weights_hash()[..8]);
         artifact.card.recipe = recipe;
@@ -208,4 +212,31 @@ pub(crate) fn run_with_resize_costs(
         "the best weights are in {}",
         best.display()
     )?)
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_placement::AgentNetwork;
+
+    use super::*;
+
+    #[test]
+    fn sizing_weights_come_with_the_initial_agent_or_else_the_shipped_one() {
+        let own = Some(AgentNetwork::zeros());
+        for (agent, expected) in [(None, shipped().agent), (own.clone(), own)] {
+            let task = SizingTask {
+                training_set: Vec::new(),
+                validation_set: Vec::new(),
+                feature_stats: shipped().card.feature_stats.unwrap(),
+                start: ModelArtifact {
+                    agent,
+                    ..ModelArtifact::untrained()
+                },
+            };
+            let file = task.artifact(&[0.5], String::new(), &[1.0]);
+            let written = ModelArtifact::from_bytes(&file).unwrap();
+            assert!(written.agent.is_some() && !written.sizing.is_zero());
+            assert_eq!(written.agent, expected);
+        }
+    }
 }
