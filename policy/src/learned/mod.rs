@@ -213,10 +213,12 @@ impl LearnedPolicy {
         }
         self.needs_sizing_restore = is_starts_only;
 
-        let placer =
-            self.backlog
-                .placement
-                .placer(&self.placement, view, self.backlog.waiting_milligpu);
+        let placer = self.backlog.placement.placer(
+            &self.placement,
+            view,
+            self.backlog.waiting_milligpu,
+            self.backlog.scope,
+        );
         let mut order = order::decide(
             &mut self.backlog,
             &mut self.cache,
@@ -393,6 +395,10 @@ impl Policy for LearnedPolicy {
             self.backlog
                 .placement
                 .export_state(self.backlog.runtimes.daily_errors(), updates);
+        }
+        // Only the agent reads arrival rates, and the guard's fallback, which has none, skips rounds.
+        if self.backlog.is_starts_only() && self.placement.agent.is_some() {
+            self.backlog.placement.export_arrivals(updates);
         }
         self.start_estimator.export_state(updates);
         self.flow.export_state(updates)

@@ -5,6 +5,7 @@
 //! speed on each GPU model, and `conditions.rs` each GPU's clock and failure risk.
 
 mod agent;
+mod arrivals;
 mod attempts;
 mod clocks;
 mod conditions;

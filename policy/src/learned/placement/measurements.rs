@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_placement::{ArrivalTracker, ClusterLoad, ModelSet};
-use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
+use berth_placement::{ArrivalRates, ArrivalTracker, ClusterLoad, ModelSet};
+use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, PolicyScope};
 use berth_planner::{Job, LearnedState, NodeShape, State};
 use berth_types::{MILLI, PlacementReport, RuntimePredictionError};
 use imbl::OrdMap;
 
 use super::conditions::ConditionTracker;
 use super::speeds::{self, FamilySpeedModel, RateSource, SpeedMeasurement};
-use super::{LearnedPlacer, PlacementConfig, PlacementMode};
+use super::{LearnedPlacer, PlacementConfig, PlacementMode, arrivals};
 use crate::learned::durations::runtime_bucket;
 use crate::learned::gpu_info;
 use crate::learned_state::{self, stable_hash};
@@ -40,6 +40,7 @@ pub(in crate::learned) struct PlacementMeasurements {
     /// When the next report may be written.
     next_report_ms: u64,
     pub(in crate::learned) arrivals: ArrivalTracker,
+    exported_arrivals: ArrivalRates,
     /// The time of the first snapshot.
     observed_since_ms: Option<u64>,
 }
@@ -152,6 +153,7 @@ impl PlacementMeasurements {
         config: &PlacementConfig,
         view: &ClusterSnapshot,
         waiting_milligpu: u64,
+        scope: PolicyScope,
     ) -> Option<LearnedPlacer> {
         let conditions = match config.mode {
             PlacementMode::Tightest => return None,
@@ -176,12 +178,29 @@ impl PlacementMeasurements {
                 pending_jobs: state.pending.len() as f64,
                 overtaken_jobs: state.overtaken.len() as f64,
                 has_competing_users: has_competing_users(state),
-                arrivals: self.arrivals.rates(),
+                arrivals: self.arrival_rates(state, scope),
             },
             may_probe: state.initial_version >= berth_types::cluster_version::RELEASE_0_5,
             release_rates: Vec::new(),
             predictions: BTreeMap::new(),
         })
+    }
+
+    fn arrival_rates(&self, state: &State, scope: PolicyScope) -> ArrivalRates {
+        if scope == PolicyScope::Background
+            && let Some(rates) = arrivals::stored_rates(&state.learned_state)
+        {
+            return rates;
+        }
+        self.arrivals.rates()
+    }
+
+    pub(in crate::learned) fn export_arrivals(&mut self, updates: &mut Vec<LearnedStateEntry>) {
+        let rates = self.arrivals.rates();
+        if let Some(entry) = arrivals::updated_entry(self.exported_arrivals, rates) {
+            self.exported_arrivals = rates;
+            updates.push(entry);
+        }
     }
 
     pub(in crate::learned) fn export_state(
@@ -230,6 +249,7 @@ impl PlacementMeasurements {
     pub(in crate::learned) fn restore_state(&mut self, state: &LearnedState) {
         Arc::make_mut(&mut self.speeds).restore_state(state);
         self.conditions.restore_state(state);
+        self.exported_arrivals = arrivals::stored_rates(state).unwrap_or_default();
         let stored = state
             .entries_for(PlacementReport::SUBJECT)
             .find(|(key, _)| *key == PlacementReport::KEY);
