@@ -112,6 +112,11 @@ impl From<PodWorkload> for String {
 }
 
 impl JobSpec {
+    /// True for pods that a placed gang is waiting for.
+    pub fn completes_gang(&self) -> bool {
+        self.pods.as_ref().is_some_and(|pods| pods.completes_gang)
+    }
+
     /// True if this job adds missing pods to the workload of `other`, in any of its parts or stages.
     pub fn completes_workload_of(&self, other: &Self) -> bool {
         let (Some(pods), Some(placed)) = (&self.pods, &other.pods) else {

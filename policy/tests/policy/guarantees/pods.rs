@@ -1,5 +1,7 @@
 //! Tests of preemption and outcomes for gangs of Kubernetes pods. The tests report pod changes in place of the bridge.
 
+use std::sync::Arc;
+
 use berth_state::{Command, outcome_class};
 use berth_types::pods::{
     JobPods, KubeletStatus, PodAction, PodActionKind, PodRef, PodReport, PodTransition, PodUpdate,
@@ -11,6 +13,10 @@ use crate::lab;
 
 /// The node selector that all pods have and all kubelets match.
 const SELECTOR: u64 = 7;
+
+fn pods_of(spec: &mut JobSpec) -> &mut JobPods {
+    Arc::make_mut(spec.pods.as_mut().expect("the job has pods"))
+}
 
 impl PolicyHarness {
     fn record_pods(&mut self, report: PodReport) {
@@ -63,7 +69,7 @@ impl PolicyHarness {
         };
         let groups = vec![lab::group(names.len() as u32, 1_000)];
         let mut spec = JobSpec {
-            name: "j".into(),
+            name: "w".into(),
             groups,
             ..pods.into_job()
         };
@@ -74,6 +80,23 @@ impl PolicyHarness {
             self.report_pod(job, rank, PodTransition::Started);
         }
         job
+    }
+
+    /// Submits the missing pod of a gang of priority 0, with the priority that the leader gives it.
+    fn submit_missing_pod(&mut self, workload: &str) -> JobId {
+        self.submit_pods_with(&["missing"], |spec| {
+            spec.name = workload.into();
+            spec.priority = 1;
+            pods_of(spec).workload = workload.into();
+            pods_of(spec).completes_gang = true;
+        })
+    }
+
+    fn submit_without_preemption(&mut self, names: &[&str], priority: i32) -> JobId {
+        self.submit_pods_with(names, |spec| {
+            spec.priority = priority;
+            pods_of(spec).never_preempts = true;
+        })
     }
 
     fn report_pod(&mut self, job: JobId, rank: u32, step: PodTransition) {
@@ -220,4 +243,28 @@ fn explanation_names_only_the_nodes_that_still_have_pods() {
     let text =
         berth_planner::explain_job(state, &state.jobs[&job], None, harness.cluster.now_ms).text;
     assert!(text.starts_with("runs on n1;"), "{text}");
+}
+
+#[test]
+fn missing_pod_passes_the_jobs_that_wait_for_its_gang() {
+    for policy in ["learned", "fifo"] {
+        let mut harness = PolicyHarness::with_kubelets(&[2]);
+        harness.policy = crate::policy(policy);
+        harness.submit_pods(&["first"], 0);
+        harness.submit_without_preemption(&["a", "b"], 9);
+        // This job has the missing pod's request, and waits for the gang only through the job ahead of it.
+        let behind = harness.submit_without_preemption(&["c"], 5);
+        assert!(!harness.is_placed_soon(behind), "{policy}");
+        let missing = harness.submit_missing_pod("w");
+        assert!(harness.is_placed_soon(missing), "{policy}");
+    }
+}
+
+#[test]
+fn missing_pod_respects_a_reservation_that_waits_for_another_gang() {
+    let mut harness = PolicyHarness::with_kubelets(&[2]);
+    harness.submit_pods(&["first"], 0);
+    harness.submit_without_preemption(&["a", "b"], 9);
+    let missing = harness.submit_missing_pod("other");
+    assert!(!harness.is_placed_soon(missing));
 }

@@ -266,9 +266,7 @@ fn waits_for_gang_of(reservation: &ActiveReservation, job: &Job, view: &ClusterS
         .waits_for
         .iter()
         .filter_map(|id| view.state.job(*id));
-    let pods = job.spec.pods.as_ref();
-    pods.is_some_and(|pods| pods.completes_gang)
-        && awaited.any(|other| job.spec.completes_workload_of(&other.spec))
+    job.spec.completes_gang() && awaited.any(|other| job.spec.completes_workload_of(&other.spec))
 }
 
 impl SchedulingRound<'_> {

@@ -202,6 +202,11 @@ impl<'a> HoldCandidates<'a> {
 impl<'a> SchedulingRound<'a> {
     /// True if `job` must not delay the job of a hold.
     fn must_yield_to(&self, job: &Job, hold: &CapacityHold<'_>) -> bool {
+        // The held job may be waiting for the gang: for its nodes, for a limit, or behind a job that does. The gang
+        // cannot end without these pods.
+        if job.spec.completes_gang() {
+            return false;
+        }
         match &hold.deficit {
             Some(deficit) => self.must_yield_for_deficit(job, hold.job, deficit),
             None => precedes(self.view, hold.job, job),

@@ -64,11 +64,17 @@ impl RequestKey {
 }
 
 /// Returns the fields that decide which node reservations block a job (apart from its time limit), whether it can wait,
-/// and whether it is resized when nodes join.
+/// whether it is resized when nodes join, and whether it is exempt from capacity holds.
 fn reservation_key(spec: &JobSpec) -> impl Ord {
     let reservation = spec.reservation();
     let is_service = JobKind::from_spec(spec).serves_requests();
-    (reservation, is_service, spec.start_now, has_layout(spec))
+    (
+        reservation,
+        is_service,
+        spec.start_now,
+        has_layout(spec),
+        spec.completes_gang(),
+    )
 }
 
 /// Returns the fields that decide which team and QOS limits apply to a job, and which queues can pause it.

@@ -11,7 +11,7 @@
 use berth_planner::{
     BackfillMask, ClusterCapacity, ClusterSnapshot, Plan, live_placements, required_size,
 };
-use berth_state::{BackfillPhase, Job, JobStart, PlacementKey, milligpu_of};
+use berth_state::{BackfillPhase, Job, JobStart, milligpu_of};
 use berth_types::{AttemptPhase, TaskPlacement};
 
 use super::{
@@ -33,6 +33,10 @@ struct TimedAllocation<'a> {
 
 pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     for (job, start) in new_starts(view, plan) {
+        // The jobs ahead may be waiting for a gang that cannot end without these pods.
+        if job.spec.completes_gang() {
+            continue;
+        }
         let protected = protected_jobs(view, job);
         let first_overdue =
             protected.partition_point(|waiting| waiting.spec.priority > job.spec.priority);
@@ -42,10 +46,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
                 continue;
             }
             // `fits` tries the minimum size, so it cannot judge a job that must resume at a particular one.
-            if !is_left_waiting(view, plan, waiting)
-                || required_size(view, waiting).is_some()
-                || completes_awaited_gang(view, plan, job, waiting)
-            {
+            if !is_left_waiting(view, plan, waiting) || required_size(view, waiting).is_some() {
                 continue;
             }
             let (without, with) = worst_case_starts(view, plan, job, start, waiting);
@@ -69,25 +70,6 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
         }
     }
     Ok(())
-}
-
-/// True if `waiting` waits for a gang of pods that cannot end until `job` has started.
-fn completes_awaited_gang(view: &ClusterSnapshot, plan: &Plan, job: &Job, waiting: &Job) -> bool {
-    // Of several jobs with the same request, only the first gets a reservation, but all wait for the same jobs.
-    let has_same_request = |id| {
-        let head = view.state.job(id);
-        head.is_some_and(|head| {
-            PlacementKey(&head.spec.groups) == PlacementKey(&waiting.spec.groups)
-        })
-    };
-    let reservations = plan.reservation.iter().chain(&plan.other_reservations);
-    let mut awaited = reservations
-        .filter(|reservation| has_same_request(reservation.job))
-        .flat_map(|reservation| &reservation.waits_for)
-        .filter_map(|id| view.state.job(*id));
-    let pods = job.spec.pods.as_ref();
-    pods.is_some_and(|pods| pods.completes_gang)
-        && awaited.any(|other| job.spec.completes_workload_of(&other.spec))
 }
 
 fn may_be_delayed(view: &ClusterSnapshot, plan: &Plan, overdue: &Job, is_first: bool) -> bool {
@@ -223,56 +205,5 @@ fn running_job_end_ms(job: &Job, now_ms: u64) -> u64 {
             latest_end_ms(job, attempt.started_ms + job.uncounted_ms).max(now_ms)
         }
         _ => now_ms + job.spec.grace_ms,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use berth_fixtures::{TestCluster, job, node};
-    use berth_planner::BackfillReservation;
-    use berth_types::JobSpec;
-    use berth_types::pods::JobPods;
-
-    use super::{GuaranteeResult, check};
-
-    /// Checks the start of a gang's missing pod ahead of two urgent jobs. The first has reserved the whole node.
-    fn check_missing_pod(second: JobSpec) -> GuaranteeResult {
-        let mut cluster = TestCluster::new();
-        cluster.add_node(node("n1", 2, "a100"));
-        let gang = cluster.submit(job(1, 1_000)).unwrap();
-        cluster.apply_and_run(&cluster.plan_all());
-        let missing = cluster.submit(job(1, 1_000)).unwrap();
-        let mut plan = cluster.plan_all();
-
-        let urgent = |spec: JobSpec| JobSpec {
-            priority: 5,
-            ..spec
-        };
-        plan.reservation = Some(BackfillReservation {
-            job: cluster.submit(urgent(job(2, 1_000))).unwrap(),
-            start_ms: None,
-            nodes: Vec::new(),
-            placements: Vec::new(),
-            waits_for: vec![gang],
-        });
-        cluster.submit(urgent(second)).unwrap();
-
-        let mut view = cluster.view();
-        for id in [gang, missing] {
-            let record = Arc::make_mut(&mut view.state.jobs[&id]);
-            Arc::make_mut(&mut record.spec).pods = Some(Arc::new(JobPods {
-                completes_gang: id == missing,
-                ..JobPods::default()
-            }));
-        }
-        check(&view, &plan)
-    }
-
-    #[test]
-    fn missing_pod_may_delay_only_the_request_that_awaits_its_gang() {
-        assert_eq!(check_missing_pod(job(2, 1_000)), Ok(()));
-        assert!(check_missing_pod(job(1, 2_000)).is_err());
     }
 }

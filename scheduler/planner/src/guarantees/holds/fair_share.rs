@@ -184,11 +184,10 @@ impl<'a> SchedulingRound<'a> {
     /// True if holds for other users can apply to `job`. Pods that complete a gang are exempt, since the gang cannot
     /// free its GPUs without them.
     fn yields_to_users(&self, job: &Job) -> bool {
-        let pods = job.spec.pods.as_ref();
         job.attempt.is_none()
             && !job.kind().goes_before_equals()
             && job.spec.min_milligpu() > 0
-            && !pods.is_some_and(|pods| pods.completes_gang)
+            && !job.spec.completes_gang()
             && !self.view.state.is_overdue(job, self.view.now_ms)
     }
 
