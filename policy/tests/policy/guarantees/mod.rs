@@ -1,5 +1,6 @@
 //! Tests of the guarantees in `docs/operate/priorities.md`, under every policy.
 
+mod agent_waits;
 mod blocked_jobs;
 mod checkpoints;
 mod complaints;

@@ -25,6 +25,11 @@ impl PolicyHarness {
 
     pub(super) fn with_kubelets(nodes: &[u16]) -> Self {
         let mut harness = Self::new("learned", nodes);
+        harness.add_kubelets();
+        harness
+    }
+
+    pub(super) fn add_kubelets(&mut self) {
         let kubelet = KubeletStatus {
             cluster: "c".into(),
             millicpu: u32::MAX,
@@ -32,14 +37,13 @@ impl PolicyHarness {
             selectors: vec![SELECTOR],
             ..KubeletStatus::default()
         };
-        let kubelets = (0..nodes.len())
+        let kubelets = (0..self.cluster.state.nodes.len())
             .map(|number| (format!("n{number}"), Some(kubelet.clone())))
             .collect();
-        harness.record_pods(PodReport {
+        self.record_pods(PodReport {
             kubelets,
             ..PodReport::default()
         });
-        harness
     }
 
     /// Submits a gang in which each pod has one GPU and its own role.
