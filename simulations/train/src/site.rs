@@ -202,6 +202,30 @@ impl SiteTrainer {
         Ok(candidate)
     }
 
+    /// Returns the current weights instead of `trained` if they are better, and the test would not notice because its
+    /// baseline is another policy.
+    pub fn revert_if_worse(
+        &self,
+        trained: ModelArtifact,
+        threads: usize,
+    ) -> anyhow::Result<ModelArtifact> {
+        if self.baseline_policy.is_none() || trained == self.current {
+            return Ok(trained);
+        }
+        let against_current = Self {
+            baseline_policy: None,
+            ..self.clone()
+        };
+        if against_current.test(&trained, threads)?.ratio() <= 1.0 {
+            return Ok(trained);
+        }
+        writeln!(
+            std::io::stderr(),
+            "note: the candidate has the current weights, since training made them worse"
+        )?;
+        Ok(self.current.clone())
+    }
+
     /// Explains why the agent has nothing to learn from this history, if so.
     fn reason_to_keep_agent(&self, history: &SimSettings) -> anyhow::Result<Option<String>> {
         let busiest = with_jobs(
@@ -342,7 +366,10 @@ fn train_and_test_jobs(
         generations,
         jobs,
     };
-    let candidate = given.map_or_else(|| site.train(&search), Ok)?;
+    let candidate = match given {
+        Some(given) => given,
+        None => site.revert_if_worse(site.train(&search)?, jobs)?,
+    };
     let comparison = site.test(&candidate, jobs)?;
     let current = match &site.baseline_policy {
         Some(name) => name.clone(),

@@ -14,6 +14,7 @@ use berth_train::search::SearchOptions;
 use berth_train::site::SiteTrainer;
 use berth_train::workloads::mixed_gpus;
 use berth_types::{GroupSpec, TrainingResult};
+use berth_world::workload_sim::SimGpuModel;
 
 use crate::ppo::berth_train;
 
@@ -91,20 +92,48 @@ fn training_resumes_only_on_the_same_history() {
     }
 }
 
-#[test]
-fn an_agent_that_prefers_slow_gpus_is_not_promoted() {
+fn prefers_slow_gpus() -> ModelArtifact {
     let speed = OFFER_NAMES
         .iter()
         .position(|name| *name == "speed")
-        .unwrap();
+        .expect("the feature exists");
     let mut agent = AgentNetwork::zeros();
     agent.parameters[SKIP_WEIGHT.start + CONTEXT_FEATURES + speed] = -10.0;
-    let blunderer = ModelArtifact {
+    ModelArtifact {
         agent: Some(agent),
         ..shipped()
+    }
+}
+
+#[test]
+fn worse_weights_are_discarded_even_if_the_baseline_is_fifo() {
+    // The cluster is busy enough for the agent to have a choice, and the fast GPUs suffice for all jobs.
+    let jobs =
+        (0..200).map(|number| mixed_gpus::job(number, 120_000 * number as u64, 1, 3_600_000));
+    let mut cluster = mixed_gpus::cluster(&["a100", "v100"]);
+    cluster
+        .gpu_models
+        .insert("v100".into(), SimGpuModel { speed: 0.4 });
+    let site = SiteTrainer {
+        settings: mixed_gpus::default_settings(cluster, jobs.collect(), 0),
+        current: ModelArtifact::untrained(),
+        baseline_policy: Some("fifo".into()),
+        agent: AgentOptions::default(),
     };
+    assert_eq!(
+        site.revert_if_worse(prefers_slow_gpus(), 1).unwrap(),
+        site.current
+    );
+}
+
+#[test]
+fn an_agent_that_prefers_slow_gpus_is_not_promoted() {
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("blunderer"), blunderer.to_bytes()).unwrap();
+    std::fs::write(
+        folder.path().join("blunderer"),
+        prefers_slow_gpus().to_bytes(),
+    )
+    .unwrap();
     for (objective, measure) in [("completion-time", "as long"), ("slowdown", "slowed down")] {
         let options = format!("--candidate blunderer --objective {objective}");
         let output = train(folder.path(), 16, MIXED_CLUSTER, &options);
