@@ -328,6 +328,8 @@ impl SiteTrainer {
 struct TestedCandidate {
     candidate: ModelArtifact,
     wins: bool,
+    /// True if jobs do better under the configured policy, which any rollout would replace.
+    loses_to_configured: bool,
     summary: String,
     table: String,
     replay: Option<WeekReplay>,
@@ -379,6 +381,8 @@ fn train_and_test_jobs(
     let mut tested = TestedCandidate {
         candidate,
         wins: comparison.rejection_reason().is_none(),
+        loses_to_configured: site.baseline_policy.is_some()
+            && comparison.ratio() > 1.0 + comparison::MIN_GAIN,
         summary: comparison.summary(&current),
         table: comparison.table(),
         replay: None,
@@ -426,12 +430,13 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     };
     let service_improved = trained.values().any(FineTunedNetwork::is_improvement);
     let mut tested = match train_and_test_jobs(options, given.clone()) {
-        Ok(tested) if tested.wins || !service_improved => tested,
+        Ok(tested) if tested.wins || tested.loses_to_configured || !service_improved => tested,
         Err(error) if trained.is_empty() || error.is::<RunInterrupted>() => return Err(error),
         // Only the services' weights can change.
         result => TestedCandidate {
             candidate: current,
             wins: service_improved,
+            loses_to_configured: false,
             summary: format!(
                 "the weights for jobs are unchanged ({})",
                 result
@@ -449,20 +454,12 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         summary,
         table,
         replay,
+        ..
     } = tested;
     let summary = [service_summaries, vec![summary]].concat().join("; ");
     if given.is_none() {
         candidate.card.results = format!("{summary}\n\n{table}");
-        // A cluster accepts only one model card for each version, so the version includes the card's hash.
-        let card = &candidate.card;
-        let card_hash = card
-            .recipe
-            .bytes()
-            .chain(card.results.bytes())
-            .fold(0u16, |sum, byte| {
-                sum.wrapping_mul(31).wrapping_add(byte.into())
-            });
-        candidate.card.version = format!("site-{}-{card_hash:04x}", &candidate.weights_hash()[..8]);
+        candidate.card.version = site_version(&candidate);
     }
     let training = TrainingResult {
         version: candidate.card.version.clone(),
@@ -471,6 +468,19 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         replay,
     };
     write_result(out, &candidate, &training, &table)
+}
+
+/// A cluster accepts only one model card for each version, so the version includes the card's hash.
+fn site_version(candidate: &ModelArtifact) -> String {
+    let card = &candidate.card;
+    let card_hash = card
+        .recipe
+        .bytes()
+        .chain(card.results.bytes())
+        .fold(0u16, |sum, byte| {
+            sum.wrapping_mul(31).wrapping_add(byte.into())
+        });
+    format!("site-{}-{card_hash:04x}", &candidate.weights_hash()[..8])
 }
 
 fn write_result(

@@ -11,7 +11,7 @@ use crate::rollout::RunTimes;
 /// are correlated.
 const BATCHES: usize = 8;
 /// A candidate must improve the score by at least this fraction.
-const MIN_GAIN: f64 = 0.01;
+pub(super) const MIN_GAIN: f64 = 0.01;
 /// A candidate may raise the 99th percentile and the longest wait by at most these factors.
 const MAX_P99_RATIO: f64 = 1.1;
 const MAX_WAIT_RATIO: f64 = 1.25;
