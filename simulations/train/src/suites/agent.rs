@@ -161,7 +161,7 @@ impl<'a> SuitePlan<'a> {
                 ("agent / blind agent", PairKind::AgentToAblation(blind)),
                 ("rule / blind rule", PairKind::RuleToBlind),
             ] {
-                let pairs = plan.add_pairs(&weeks, kind, FAULTY_WEEKS);
+                let pairs = plan.add_pairs(&weeks, kind, draws * FAULTY_WEEKS);
                 plan.add_row("telemetry", format!("{name}, {}", weeks.name), pairs);
             }
         }

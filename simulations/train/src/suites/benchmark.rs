@@ -15,7 +15,7 @@ use crate::workloads::recorded::{
     KTH, PAI, PHILLY, RecordedTrace, TraceSource, VENUS, jitter_arrivals, subsample,
 };
 
-/// The number of draws of [`BenchmarkWorkload::faulty_weeks`].
+/// The number of different weeks in [`BenchmarkWorkload::faulty_weeks`].
 pub(super) const FAULTY_WEEKS: u64 = 2 * WEEKS;
 /// The number of simulated users for traces that record none.
 const USERS: u32 = 60;
@@ -114,7 +114,7 @@ impl BenchmarkWorkload {
         Self::new(name, JobSource::Pooled { trace, load }, hardware)
     }
 
-    /// Each draw is one of the test weeks, with GPUs that throttle and fail.
+    /// Each draw is one of the test weeks, with its own jobs, speeds and GPU faults.
     pub(super) fn faulty_weeks(hardware: &HardwareProfile) -> Self {
         let name = format!("weeks with GPU faults, {}", hardware.name);
         Self::new(name, JobSource::FaultyWeeks, hardware)
@@ -192,7 +192,11 @@ impl BenchmarkWorkload {
     }
 
     fn faulty_week(&self, traces: &TraceCache, number: u64) -> anyhow::Result<SimSettings> {
-        let trace = if number < WEEKS { VENUS } else { PHILLY };
+        let trace = if number % FAULTY_WEEKS < WEEKS {
+            VENUS
+        } else {
+            PHILLY
+        };
         let first_day = trace.training_days.end + 7 * (number % WEEKS);
         let arrivals =
             mixed_gpus::arrivals(&traces.read(&trace)?.days(&(first_day..first_day + 7)));

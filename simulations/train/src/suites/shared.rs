@@ -10,11 +10,13 @@ use berth_world::workload_sim::{GuaranteeMode, SimSettings};
 
 use super::benchmark::{self, TraceCache};
 use super::measure::{RunSummary, measure_checked};
-use super::{learned, write_header};
+use super::{learned, without_agent, write_header};
 
 /// Berth's policies have every plan checked. The others run as published, and none of them starves a job.
-const POLICIES: [(&str, GuaranteeMode); 5] = [
+/// `rule` is `learned` without its placement agent.
+const POLICIES: [(&str, GuaranteeMode); 6] = [
     ("learned", GuaranteeMode::Checked),
+    ("rule", GuaranteeMode::Checked),
     ("fifo", GuaranteeMode::Checked),
     ("easy", GuaranteeMode::Off),
     ("easy++", GuaranteeMode::Off),
@@ -28,6 +30,7 @@ fn run(
 ) -> anyhow::Result<RunSummary> {
     let mut policy: Box<dyn Policy> = match name {
         "learned" => Box::new(learned(artifact, PlacementMode::Learned)),
+        "rule" => Box::new(learned(&without_agent(artifact), PlacementMode::Learned)),
         other => berth_baselines::by_name(other)?,
     };
     let settings = SimSettings {
@@ -55,6 +58,7 @@ pub fn evaluate(
         "longest wait / `easy`",
         "completion time, s",
         "/ best other",
+        "completion time, `rule` / `easy`",
     ];
     write_header(
         out,
@@ -73,19 +77,20 @@ pub fn evaluate(
             run(&settings, POLICIES[index], artifact)
                 .with_context(|| format!("{name}, under {}", POLICIES[index].0))
         })?;
-        let (learned, easy) = (&runs[0], &runs[2]);
-        let best = (1..runs.len())
+        let (learned, rule, easy) = (&runs[0], &runs[1], &runs[3]);
+        let best = (2..runs.len())
             .min_by(|a, b| runs[*a].completion_s.total_cmp(&runs[*b].completion_s))
-            .unwrap_or(1);
+            .unwrap_or(2);
         writeln!(
             out,
-            "| {name} | {} | {:.2} | {:.2} | {:.0} | {:.2} (`{}`) |",
+            "| {name} | {} | {:.2} | {:.2} | {:.0} | {:.2} (`{}`) | {:.2} |",
             Vec::from_iter(runs.iter().map(|run| format!("{:.0}", run.waits.mean_s))).join(" | "),
             learned.waits.bounded_slowdown / easy.waits.bounded_slowdown,
             learned.waits.longest_s.max(1.0) / easy.waits.longest_s.max(1.0),
             learned.completion_s,
             learned.completion_s / runs[best].completion_s,
             POLICIES[best].0,
+            rule.completion_s / easy.completion_s,
         )?;
     }
     Ok(())
