@@ -63,6 +63,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             admission: NodeAdmission {
                 users: wire.users,
                 only_pods: wire.only_pods,
+                untrusted: false,
                 // The masters fill these in from the status of the node's kubelet.
                 pod_selectors: Vec::new(),
                 capabilities: AgentCapabilities {

@@ -42,7 +42,7 @@ fn preserved_range(owner: &str, member: &str) -> RangeInclusive<u64> {
         | ("GroupSpec", "needs")
         | ("JobPods", "owner_result" | "may_resume")
         | ("CheckpointInheritance", "checkpoints")
-        | ("NodeAdmission", "pod_selectors")
+        | ("NodeAdmission", "pod_selectors" | "untrusted")
         | ("QueueLimits", "fair_share_off")
         | ("PolicyArtifact", "file") => EMPTY,
         // The payload is itself an encoded message.

@@ -45,6 +45,9 @@ pub struct NodeAdmission {
     /// The [selectors](crate::pods::PodRef::selector) that the node matches, ascending.
     #[serde(default)]
     pub pod_selectors: Vec<u64>,
+    /// The site has a store whose keys the node's users may not have. The leader sets this at registration.
+    #[serde(default)]
+    pub untrusted: bool,
 }
 
 /// A job's requirements for node admission. Masters derive them from the job's spec.
@@ -61,6 +64,9 @@ pub struct AdmissionNeeds {
     /// The job's queue or reservation no longer contains any of the requested nodes.
     #[serde(default)]
     pub outside_queue: bool,
+    /// The job resumes from a checkpoint that is only in the site's store.
+    #[serde(default)]
+    pub site_store: bool,
 }
 
 /// The only user of an agent that runs in a pod. No account has such a name, so masters of any release send it no job.
@@ -131,6 +137,10 @@ impl NodeAdmission {
             Some("the agent is too old for Slurm's jobs, or `berth` is not installed beside it")
         } else if required.object_store && !supported.object_store {
             Some("the agent is too old for object stores")
+        } else if needs.site_store && self.untrusted {
+            Some(
+                "the job's checkpoint is in the site's store, and the agent's user is not in `object_store.trusted_users`",
+            )
         } else if required.s3_datasets && !supported.s3_datasets && !supported.datasets {
             Some("the agent is too old for s3:// datasets, or `store.s3_datasets` is off")
         } else {

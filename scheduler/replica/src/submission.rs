@@ -9,9 +9,13 @@ use berth_api::{AcceptedWorkflow, Request, Response};
 use berth_state::command::{Command, WorkflowSubmission};
 use berth_state::{Job, State, codec, query, resolve};
 use berth_types::cluster_version::{RELEASE_0_3, REQUESTS_SINCE};
-use berth_types::{ApiError, JobChange, JobId, JobSpec, JobUpdate, ValidationError, WorkflowSpec};
+use berth_types::{
+    ApiError, JobChange, JobId, JobSpec, JobUpdate, StoreOwner, StoreUrl, ValidationError,
+    WorkflowSpec,
+};
 
 use super::leader::Leader;
+use super::object_store::checkpoint_access;
 use super::{queue_typos, secrets};
 
 /// Limit on the validation errors reported for a workflow. Errors travel in headers, which gRPC clients limit to 8 KiB.
@@ -33,8 +37,10 @@ impl Leader<'_> {
         let spec = if self.state.submissions.contains_key(&key) {
             Arc::clone(spec)
         } else {
-            admit_job(&self.with_full_pools(), spec)
-                .map_err(|(reason, errors)| ApiError::validation(reason, errors))?
+            let mut admitted = admit_job(&self.with_full_pools(), spec)
+                .map_err(|(reason, errors)| ApiError::validation(reason, errors))?;
+            self.mark_site_checkpoints(&mut admitted);
+            admitted
         };
         Ok(Command::SubmitJob { key, hash, spec })
     }
@@ -50,7 +56,11 @@ impl Leader<'_> {
         let workflow = if self.state.submissions.contains_key(&key) {
             Arc::clone(workflow)
         } else {
-            Arc::new(admit_workflow(&self.with_full_pools(), workflow)?)
+            let mut admitted = admit_workflow(&self.with_full_pools(), workflow)?;
+            for job in &mut admitted.jobs {
+                self.mark_site_checkpoints(&mut job.spec);
+            }
+            Arc::new(admitted)
         };
         Ok(Command::SubmitWorkflow(WorkflowSubmission {
             key,
@@ -58,6 +68,22 @@ impl Leader<'_> {
             workflow,
             earlier: existing_jobs.clone(),
         }))
+    }
+
+    /// Restricts a job that inherits from the site's store to the nodes that get its keys.
+    fn mark_site_checkpoints(&self, spec: &mut Arc<JobSpec>) {
+        let site = self.config.site_store.as_ref();
+        let needs_keys = spec.inherited_checkpoints().iter().any(|checkpoint| {
+            checkpoint.record.is_durable()
+                && StoreUrl::parse(&checkpoint.record.path).is_ok_and(|url| {
+                    checkpoint_access(site, spec, &url, []).owner == StoreOwner::Site
+                })
+        });
+        if needs_keys {
+            for group in &mut Arc::make_mut(spec).groups {
+                group.needs.site_store = true;
+            }
+        }
     }
 
     /// Prepares a change for the log. A change that moves a job passes the same checks as a submission.

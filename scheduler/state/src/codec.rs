@@ -225,6 +225,7 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "s3_datasets",
     "from",
     "object_store",
+    "site_store",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same

@@ -10,7 +10,7 @@ use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
 use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5};
 use berth_types::{
     CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
-    NodeAdmission, NodeId, NodeSpec, ResourceCounts, TaskKey,
+    NodeAdmission, NodeId, NodeSpec, ResourceCounts, StoreAccess, TaskKey,
 };
 
 use super::AgentTracker;
@@ -277,7 +277,15 @@ impl Leader<'_> {
         }
         let registered = session.node.and_then(|node| self.state.nodes.get(&node));
         let logs_full_spec = codec::layout(self.state.cluster_version) == RecordLayout::Growing;
-        let spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
+        let mut spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
+        if let Some(site) = &self.config.site_store
+            && spec.admission.capabilities.object_store
+            && !spec
+                .admission
+                .may_use_store(&StoreAccess::site(""), &site.trusted_users)
+        {
+            Arc::make_mut(&mut spec).admission.untrusted = true;
+        }
         let is_unchanged = |node: &Arc<Node>| {
             let is_same_spec = *node.registered_spec() == spec
                 || (!logs_full_spec && *node.spec == to_0_1_0_spec(&spec));

@@ -18,6 +18,7 @@ mod regrouping;
 mod roles;
 mod shards;
 pub(super) mod speculation;
+mod store_needs;
 pub(super) mod stragglers;
 pub(super) mod tasks;
 pub(super) mod usage;

@@ -148,23 +148,3 @@ fn second_restore_of_an_early_backup_continues_after_the_first() {
     assert_eq!(launches[0].key.epoch, Epoch(1_006));
     assert_eq!(launches[0].resume_from[0], newest);
 }
-
-#[test]
-fn node_without_the_sites_keys_does_not_start_the_job_afresh() {
-    let mut fixture = StoreFixture::with_site_store(gang(1));
-    fixture.write(10);
-    fixture.make_durable(10);
-    // Only an old agent remains.
-    fixture.cluster.add_node(700);
-    fixture.sessions = BTreeMap::from([(NodeId(7), 700)]);
-    fixture.advance(30);
-    assert!(fixture.take_launches().is_empty());
-    let restarts = fixture.cluster.event_texts("job.restarting");
-    assert!(
-        restarts
-            .iter()
-            .any(|text| text.contains("cannot fetch its checkpoint")),
-        "{restarts:?}"
-    );
-    assert_eq!(steps(&fixture.store().checkpoints), [10]);
-}

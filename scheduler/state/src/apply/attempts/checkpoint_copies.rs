@@ -83,6 +83,7 @@ impl Transition<'_> {
         } else {
             self.state.checkpoint_copies.remove(&checkpoint);
         }
+        self.refresh_store_needs(job);
         if is_new_copy {
             let name = self.node_name(node);
             let text = format!("has a copy of its checkpoint at step {step} on node {name}");

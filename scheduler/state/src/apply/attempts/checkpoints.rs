@@ -103,7 +103,8 @@ impl Transition<'_> {
         };
         let mut known = self.state.known_checkpoints(job);
         let spares_store = self.state.job_stores.contains_key(&id)
-            && DamageScope::from_reason(reason) == DamageScope::Nodes;
+            && (DamageScope::from_reason(reason) == DamageScope::Nodes
+                || self.has_keyless_node(job));
         if spares_store {
             known.retain(|record| !record.is_durable());
         }
@@ -148,6 +149,9 @@ impl Transition<'_> {
         let reason = truncate_reason(reason);
         let text = format!("cannot use its checkpoint at step {step}: {reason}; {fallback_text}");
         self.job_event("job.checkpoint_rejected", id, &text);
+        if falls_back && spares_store {
+            self.restart_from_store(key);
+        }
         Ok(())
     }
 

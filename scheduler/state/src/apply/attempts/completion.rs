@@ -299,6 +299,7 @@ impl Transition<'_> {
             Some(NextAction::Hold(reason)) => self.hold_and_notify(id, HoldCause::Loop, &reason),
             None => {}
         }
+        self.refresh_store_needs(id);
     }
 
     /// Applies the rules in the module's header, and updates the job's counters. Keep [`may_run_again`] consistent.

@@ -66,6 +66,7 @@ impl Transition<'_> {
         {
             self.advance_attempt(id);
         }
+        self.refresh_store_needs(id);
         Ok(())
     }
 

@@ -31,6 +31,8 @@ impl Transition<'_> {
         let mut needs = AdmissionNeeds {
             user: user.cloned().unwrap_or_default(),
             capabilities: abilities.unwrap_or_default(),
+            // Only the leader knows where the site's store is.
+            site_store: spec.groups.iter().any(|group| group.needs.site_store),
             ..AdmissionNeeds::default()
         };
         needs.capabilities.services =

@@ -112,6 +112,7 @@ impl Transition<'_> {
             self.record_node_return(id, lost_ms, was_fenced, !restarted);
             self.begin_uptime(id);
             self.node_event(NodeEvent::Returned.name(), id, "is back");
+            self.refresh_all_store_needs();
         } else if restarted && spec.admission.users != [PODS_ONLY_USER] {
             // A node that runs only pods is exempt, since they survive the restart.
             self.record_node_failure(id);
@@ -245,6 +246,7 @@ impl Transition<'_> {
         for job in jobs {
             self.on_lost_node(job, id);
         }
+        self.refresh_all_store_needs();
         Ok(())
     }
 
