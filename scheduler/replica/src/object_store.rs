@@ -130,6 +130,7 @@ pub(crate) fn awaits_listing(state: &State, site: Option<&SiteStore>, job: &Job)
     state.is_store_unlisted(job.id)
         && job.task_counts.assigned > 0
         && !state.predates_restore(job.epoch)
+        && !state.skips_listing(job)
         && store_dir(state, site, job).is_some()
 }
 

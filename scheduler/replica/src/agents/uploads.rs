@@ -55,6 +55,7 @@ struct StoreProgress {
     failed_nodes: BTreeSet<NodeId>,
     /// The operation that the shell has yet to answer.
     asked: Option<StoreOperation>,
+    asked_at_ms: u64,
     /// Nothing is decided until this time, or until the last proposal is applied.
     proposed_until_ms: u64,
     backoff_ms: u64,
@@ -171,6 +172,7 @@ impl Leader<'_> {
             NextStep::Order(upload) => self.order_upload(upload, &job_dir, progress),
             NextStep::Ask(operation) if progress.asked.is_none() => {
                 progress.asked = Some(operation.clone());
+                progress.asked_at_ms = self.now_ms;
                 out.push(Effect::AskStore(Box::new(StoreRequest {
                     job,
                     job_dir,
@@ -232,6 +234,9 @@ impl Leader<'_> {
                 progress.needs_pruning = true;
             }
             StoreUpdate::Reconcile(_) => self.agents.mark_job_dirty(self.state, job),
+            StoreUpdate::Fail(_) if self.state.is_store_unlisted(job) => {
+                self.agents.mark_job_dirty(self.state, job)
+            }
             _ => {}
         }
     }

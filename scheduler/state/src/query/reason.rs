@@ -78,14 +78,9 @@ pub(super) fn job_reason(
 
 /// Returns the reason of a placed job that waits for its object store.
 pub fn store_reason(state: &State, job: &Job) -> Option<(&'static str, String)> {
-    let store = state.job_stores.get(&job.id)?;
     if state.awaits_upload(job) {
         let text = "it has succeeded, and waits for the upload of its last checkpoint";
         return Some(("StageOut", text.to_owned()));
-    }
-    if job.task_counts.assigned > 0 && store.is_failing && state.is_store_unlisted(job.id) {
-        let text = "the cluster was restored, and its checkpoints cannot be listed yet";
-        return Some(("StoreUnavailable", text.to_owned()));
     }
     None
 }
@@ -147,6 +142,10 @@ pub fn blocked_reason(state: &State, job: &Job) -> Option<(&'static str, String)
             "the nodes that it requests have left queue {queue} or its reservation; `berth update --queue` moves it"
         );
         return Some(("BadConstraints", text));
+    }
+    if job.not_before_ms > state.time_ms && state.lacks_listing(job) {
+        let text = "the cluster was restored, and its checkpoints cannot be listed yet";
+        return Some(("StoreUnavailable", text.to_owned()));
     }
     if job.spec.unpinned_image().is_some() {
         let text = match super::importers(state, &job.spec).next() {

@@ -165,6 +165,41 @@ impl State {
         job.0 < self.restored.first_job && !self.job_stores.get(&job).is_some_and(is_listed)
     }
 
+    /// True if a restored job may start although its store cannot be listed, because nothing suggests that it writes
+    /// checkpoints. Any program could, so it does wait for a store that works.
+    pub fn skips_listing(&self, job: &Job) -> bool {
+        let Some(store) = self.job_stores.get(&job.id) else {
+            return false;
+        };
+        let settings = &job.spec.checkpoint;
+        let expects_checkpoints = settings.has_store_dir()
+            || settings.watch.is_some()
+            || settings.every_ms.is_some()
+            || !settings.resume.is_empty()
+            || store.newest.is_some()
+            || job
+                .checkpoints
+                .iter()
+                .any(|record| self.predates_restore(record.epoch));
+        store.is_failing && self.is_store_unlisted(job.id) && !expects_checkpoints
+    }
+
+    /// True if the launch of a job's attempt waits for a listing that has failed.
+    pub fn is_stalled_by_listing(&self, job: &Job) -> bool {
+        self.lacks_listing(job)
+            && matches!(job.attempt_phase(), Some(AttemptPhase::Starting))
+            && !self.predates_restore(job.epoch)
+    }
+
+    pub(crate) fn lacks_listing(&self, job: &Job) -> bool {
+        self.is_store_unlisted(job.id)
+            && self
+                .job_stores
+                .get(&job.id)
+                .is_some_and(|store| store.is_failing)
+            && !self.skips_listing(job)
+    }
+
     /// The newest checkpoint of a job with a store, unless it is durable or inherited.
     pub fn next_upload(&self, job: JobId) -> Option<CheckpointUpload> {
         let newest = match &self.job_stores.get(&job)?.ended {

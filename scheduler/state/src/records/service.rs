@@ -100,7 +100,7 @@ impl Job {
         self.element.map(|element| element.array).or(service)
     }
 
-    pub(super) fn attempt_phase(&self) -> Option<&AttemptPhase> {
+    pub(crate) fn attempt_phase(&self) -> Option<&AttemptPhase> {
         self.attempt.as_ref().map(|attempt| &attempt.phase)
     }
 

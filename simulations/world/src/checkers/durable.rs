@@ -37,6 +37,9 @@ impl DurableChecker {
         for job in state.jobs.values() {
             let highest = self.highest.get(&job.id).copied();
             self.floors.entry((job.id, job.epoch)).or_insert(highest);
+            if job.attempt.is_some() && state.skips_listing(job) {
+                self.floors.insert((job.id, job.epoch), None);
+            }
             if let Some(past) = job.past.last()
                 && past.resumed_step.is_some()
                 && matches!(past.end, AttemptEnd::Failed { code, .. } if code != REQUEUE_CODE)

@@ -11,6 +11,8 @@ use crate::object_store::{StoreOperation, may_use_store};
 
 /// How long a successful job waits for the remaining shards of its last checkpoint.
 const SHARD_WAIT_MS: u64 = 10_000;
+/// How long a restored job holds its resources for a store that does not answer.
+const LISTING_WAIT_MS: u64 = 30_000;
 /// How long after a job's end its last upload is still tried.
 const RETRY_AFTER_END_MS: u64 = 3_600_000;
 /// The same for an upload that is under way, in a store that is not failing.
@@ -89,6 +91,16 @@ impl Leader<'_> {
     ) -> Option<StoreUpdate> {
         let Some(ended) = &store.ended else {
             let job = self.state.job(id)?;
+            if self.state.is_stalled_by_listing(job) {
+                return Some(StoreUpdate::Fail(store.error.clone()));
+            }
+            let is_listing = matches!(progress.asked, Some(StoreOperation::List { .. }));
+            if is_listing
+                && !store.is_failing
+                && progress.asked_at_ms + LISTING_WAIT_MS <= self.now_ms
+            {
+                return Some(StoreUpdate::Fail("the store does not answer".to_owned()));
+            }
             let is_due = self.state.awaits_upload(job) && job.deadline_ms()? <= self.now_ms;
             return is_due.then_some(StoreUpdate::Release);
         };

@@ -27,7 +27,8 @@ impl StoreFixture {
     /// Restores a backup, after the job's tasks have vanished.
     fn restore(&mut self, mut backup: State) {
         backup.restore(RESTORE_ID_GAP);
-        self.cluster.restart_from(&backup, 3);
+        self.cluster
+            .restart_from(&backup, backup.masters.len() as u64);
         for id in 1..=6 {
             self.connect(NodeId(id), None);
         }
@@ -129,8 +130,12 @@ fn restored_job_waits_for_the_listing_and_resumes_from_it() {
     assert_eq!(fixture.cluster.job(JOB).reason, "StoreUnavailable");
     assert!(fixture.take_launches().is_empty() && fixture.take_orders(0).is_empty());
 
+    fixture.advance(20);
+    assert!(fixture.cluster.job(JOB).attempt.is_none(), "it holds GPUs");
+
     let newest = fixture.durable_record(3, 90);
     fixture.answer(Ok(vec![newest.clone()]));
+    fixture.advance(15);
     assert_eq!(fixture.last_launch().resume_from[0], newest);
     assert_eq!(fixture.resumed_step(), Some(90));
     assert_eq!(fixture.store().checkpoints, [newest]);
@@ -147,4 +152,25 @@ fn second_restore_of_an_early_backup_continues_after_the_first() {
     let launches = fixture.take_launches();
     assert_eq!(launches[0].key.epoch, Epoch(1_006));
     assert_eq!(launches[0].resume_from[0], newest);
+}
+
+#[test]
+fn restored_job_without_a_sign_of_checkpoints_starts_in_an_outage() {
+    let outages: [fn(&mut StoreFixture); 2] = [
+        |fixture| {
+            fixture.answer(Err(outage()));
+        },
+        |fixture| fixture.advance(30),
+    ];
+    for fail in outages {
+        let mut fixture = StoreFixture::with_site_store(gang(1));
+        fixture.restore(fixture.cluster.state().clone());
+        assert!(fixture.take_launches().is_empty());
+        fail(&mut fixture);
+        assert!(fixture.last_launch().resume_from.is_empty());
+
+        // Ranks that are launched later must agree with the first.
+        fixture.answer(Ok(vec![fixture.durable_record(1, 90)]));
+        assert_eq!(fixture.resumed_step(), None);
+    }
 }

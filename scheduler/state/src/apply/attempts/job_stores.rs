@@ -45,6 +45,15 @@ impl Transition<'_> {
             StoreUpdate::Fail(reason) => {
                 self.record_store_error(id, reason)?;
                 self.require_store(id)?.is_failing = true;
+                if self
+                    .state
+                    .job(id)
+                    .is_some_and(|job| self.state.is_stalled_by_listing(job))
+                {
+                    let reason = AttemptEnd::STORE_OUTAGE.to_owned();
+                    self.stop_attempt(id, AttemptEnd::NotStarted { reason });
+                    self.advance_attempt(id);
+                }
             }
             StoreUpdate::Warn(reason) => self.record_store_error(id, reason)?,
             StoreUpdate::Reconcile(listed) => self.reconcile_store(id, listed)?,
@@ -171,13 +180,41 @@ impl Transition<'_> {
             return Err(refused(id, "the listing is repeated or malformed"));
         }
         let floor = self.state.epoch_floor;
+        let has_waited = self
+            .state
+            .job(id)
+            .is_some_and(|job| !self.state.skips_listing(job));
         let store = self.require_store(id)?;
         store.listed_floor = floor;
         store.checkpoints.retain(|record| record.epoch.0 == 0);
         store.checkpoints = [listed, store.checkpoints.as_slice()].concat();
         store.on_success(id);
-        self.resume_from_listing(id);
+        self.stop_reused_epoch(id);
+        if has_waited {
+            self.resume_from_listing(id);
+        }
         Ok(())
+    }
+
+    /// Stops an attempt whose checkpoints would never count as newer than the listed ones.
+    fn stop_reused_epoch(&mut self, id: JobId) {
+        if let Some(job) = self.state.job(id)
+            && matches!(
+                job.attempt_phase(),
+                Some(AttemptPhase::Starting | AttemptPhase::Running)
+            )
+            && !self.state.predates_restore(job.epoch)
+            && self
+                .state
+                .durable_checkpoints(id)
+                .first()
+                .is_some_and(|newest| newest.epoch >= job.epoch)
+        {
+            let reason =
+                "an earlier restore of the same backup has used this attempt's number".to_owned();
+            self.stop_attempt(id, AttemptEnd::NotStarted { reason });
+            self.advance_attempt(id);
+        }
     }
 
     /// Updates the attempt whose launch has waited for the listing.
@@ -191,14 +228,10 @@ impl Transition<'_> {
         if attempt.phase != AttemptPhase::Starting || self.state.predates_restore(attempt.epoch) {
             return;
         }
-        let newest = reachable_checkpoints(self.state, job).next();
-        let step = newest.map(|record| record.step);
-        if newest.is_some_and(|record| record.is_durable() && record.epoch >= attempt.epoch) {
-            let reason =
-                "an earlier restore of the same backup has used this attempt's number".to_owned();
-            self.stop_attempt(id, AttemptEnd::NotStarted { reason });
-            self.advance_attempt(id);
-        } else if let Some(attempt) = self.attempt_of_mut(id) {
+        let step = reachable_checkpoints(self.state, job)
+            .next()
+            .map(|record| record.step);
+        if let Some(attempt) = self.attempt_of_mut(id) {
             attempt.resumed_step = step;
             self.update_account(id, |account, _| account.on_fallback(step.unwrap_or(0)));
         }
