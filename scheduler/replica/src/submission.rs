@@ -248,8 +248,8 @@ fn admit_to_queue(
     Ok(spec)
 }
 
-/// Rejects a job whose inherited checkpoint is on a lost node: it would start afresh and overwrite the earlier run's
-/// files. Shards can be inherited only once they are uploaded.
+/// Rejects a job whose inherited checkpoint is on a lost or terminated machine: it would start afresh and overwrite the
+/// earlier run's files. Shards can be inherited only once they are uploaded.
 fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
     let Some(inherits) = &spec.checkpoint.inherits else {
         return Ok(());
@@ -267,7 +267,8 @@ fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), Vali
     for checkpoints in spec.inherited_checkpoints().chunk_by(|a, b| a.job == b.job) {
         if let Some(newest) = checkpoints.first()
             && let Some(node) = state.inherited_checkpoint_node(newest)
-            && state.nodes.get(&node).is_none_or(|node| node.lost)
+            && (!state.is_node_present(node)
+                || state.node_departure(node, newest.used_ms).is_some())
             && let Some(name) = state.name_of_node(node)
             && !checkpoints.iter().any(|older| older.record.is_durable())
         {

@@ -55,6 +55,12 @@ pub(super) async fn resolve(
         refresh_sources(stores, shared, spec, &mut sources).await?;
         for source in &sources {
             let checkpoints = InheritedCheckpoint::from_job(source).into_iter();
+            if checkpoints.as_slice().is_empty() && !source.checkpoints.is_empty() {
+                let message = format!("no checkpoint of job {} has reached its store", source.id);
+                let hint =
+                    "try again if the last is still being uploaded, or use `berth requeue --fresh`";
+                return Err(invalid(message, hint));
+            }
             inherits.checkpoints.extend(checkpoints.take(max_per_job));
         }
     }

@@ -9,8 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Node, State};
 
-/// Per node. Consecutive moves to one holder count as one.
+/// Per node.
 pub const MAX_MOVES: usize = 32;
+/// Consecutive moves to one holder within this time count as one, and expire with the first.
+const MERGE_WINDOW_MS: u64 = MOVED_RETENTION_MS / 28;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeOutputs {
@@ -29,6 +31,9 @@ pub struct OutputMove {
     pub from_ms: u64,
     pub until_ms: u64,
     pub is_complete: bool,
+    /// When the holder got the oldest of them.
+    #[serde(default)]
+    pub moved_ms: u64,
 }
 
 /// Stored in the log, so variants are append-only.
@@ -53,6 +58,7 @@ impl NodeOutputs {
             from_ms,
             until_ms: now_ms,
             is_complete: false,
+            moved_ms: now_ms,
         });
         if self.moves.len() > MAX_MOVES {
             self.moves.remove(0);
@@ -67,7 +73,10 @@ impl NodeOutputs {
         new.is_complete = true;
         match self.moves.last_mut() {
             Some(last)
-                if last.holder == holder && last.is_complete && last.until_ms >= new.from_ms =>
+                if last.holder == holder
+                    && last.is_complete
+                    && last.until_ms >= new.from_ms
+                    && now_ms < last.moved_ms.saturating_add(MERGE_WINDOW_MS) =>
             {
                 last.until_ms = now_ms
             }
@@ -126,7 +135,7 @@ impl State {
     pub fn inherited_checkpoint_node(&self, checkpoint: &InheritedCheckpoint) -> Option<NodeId> {
         let writer = checkpoint.node?;
         let moved = self.output_moves(writer, checkpoint.used_ms).find(|moved| {
-            moved.is_complete && self.time_ms < moved.until_ms.saturating_add(MOVED_RETENTION_MS)
+            moved.is_complete && self.time_ms < moved.moved_ms.saturating_add(MOVED_RETENTION_MS)
         });
         Some(moved.map_or(writer, |moved| moved.holder))
     }
@@ -156,6 +165,10 @@ mod tests {
             assert_eq!(found, holder.as_slice(), "at {used_ms}");
         }
         assert_eq!(outputs.moves.len(), 3);
+
+        outputs.finish_move(NodeId(2), MOVED_RETENTION_MS);
+        let earlier = outputs.moves_at(410).next().map(|moved| moved.until_ms);
+        assert_eq!(earlier, Some(490), "a later move has prolonged it");
 
         for holder in 0..100 {
             outputs.finish_move(NodeId(holder), 1_000);

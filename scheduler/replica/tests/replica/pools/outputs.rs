@@ -2,7 +2,8 @@
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::CheckpointCopyStore;
-use berth_types::outputs::{NodeDeparture, OutputOrder, OutputProgress};
+use berth_types::inheritance::{CheckpointInheritance, InheritedCheckpoint};
+use berth_types::outputs::{MOVED_RETENTION_MS, NodeDeparture, OutputOrder, OutputProgress};
 
 use super::*;
 
@@ -165,4 +166,41 @@ fn node_without_a_destination_is_terminated_at_once() {
         assert_eq!(fixture.take_requests(), terminate(0));
         assert_eq!(last_order(&mut fixture, HOLDER), None);
     }
+}
+
+#[test]
+fn requeue_is_refused_once_the_moved_checkpoint_has_expired_although_the_name_is_in_use() {
+    let mut fixture = released(current(pool_node("big-0")), &[current(node("head"))]);
+    let order = last_order(&mut fixture, HOLDER).unwrap();
+    answer(&mut fixture, HOLDER, &order, 0, 9);
+    assert_eq!(fixture.take_requests(), terminate(0));
+
+    let job = berth_types::JobId(1);
+    let record = berth_fixtures::checkpoint(berth_types::Epoch(0), 10, "/data/10");
+    let mut spec = gang(1);
+    spec.checkpoint.inherits = Some(std::sync::Arc::new(CheckpointInheritance {
+        from_jobs: vec![job],
+        checkpoints: vec![InheritedCheckpoint {
+            job,
+            index: None,
+            record,
+            node: Some(NodeId(1)),
+            workers: 1,
+            used_ms: order.drained_ms,
+        }],
+    }));
+    let cluster = &mut fixture.cluster;
+    cluster.submit(spec.clone());
+
+    let mut state = cluster.state().clone();
+    state.operations.outputs[&NodeId(1)].moves[0].moved_ms -= MOVED_RETENTION_MS;
+    cluster.restart_from(&state, 3);
+    cluster.connect_as(50, current(pool_node("big-0")), 50, Vec::new());
+    assert!(cluster.state().is_node_present(NodeId(1)));
+    let request = cluster.submit_request(spec);
+    let error = format!("{:?}", cluster.expect_error(request));
+    assert!(
+        error.contains("big-0") && error.contains("--fresh"),
+        "{error}"
+    );
 }
