@@ -128,3 +128,27 @@ impl OutputLossCheck {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn loss_concerns_a_job_with_an_output_file_only_if_it_has_results() {
+        let mut check = OutputLossCheck {
+            applies: true,
+            pools: Vec::new(),
+            last: Mutex::default(),
+        };
+        let mut spec = JobSpec::default();
+        assert!(check.concerns(&spec));
+        Arc::make_mut(spec.setup.get_or_insert_default()).output = "slurm-%j.out".into();
+        assert!(!check.concerns(&spec));
+        Arc::make_mut(spec.setup.get_or_insert_default()).download = vec!["model".into()];
+        assert!(check.concerns(&spec));
+        check.applies = false;
+        assert!(!check.concerns(&spec));
+    }
+}

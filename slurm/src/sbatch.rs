@@ -78,9 +78,10 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     let assume_yes = true;
     upload::send(&client, [&mut draft.spec], assume_yes).await?;
     let submitted = allocation::submit(host, &client, draft, after).await;
-    let (id, caveats) = submitted.map_err(|error| {
+    let (id, mut caveats) = submitted.map_err(|error| {
         allocation::submission_error(error, "Batch job submission failed", &options)
     })?;
+    caveats.extend(client.submit_warning().map(str::to_owned));
     if options.has("test-only") {
         host.warn(&caveats);
         return report_test_only(host, &client, id).await;

@@ -82,9 +82,7 @@ pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliRes
     let submitted = accepted.jobs.iter().zip(&workflow.jobs);
     let submitted = submitted.map(|(id, job)| (*id, &*job.spec)).collect();
     shared_checkpoints::warn(&client, submitted).await;
-    if let Some(warning) = client.submit_warning() {
-        note(&format!("warning: {warning}"));
-    }
+    print_submit_warning(&client);
     services::submission::explain(&client, &workflow, &accepted.jobs).await;
     if !(args.wait || args.logs) {
         return Ok(0);
@@ -129,6 +127,12 @@ async fn wait_for_all(
         }
     }
     Ok(code)
+}
+
+fn print_submit_warning(client: &Client) {
+    if let Some(warning) = client.submit_warning() {
+        note(&format!("warning: {warning}"));
+    }
 }
 
 /// An array has no output itself, so this prints where to find that of its elements.
@@ -291,6 +295,7 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     if spec.array.is_some() {
         let id = submit_command(&client, &spec, after).await?;
         note(&format!("job {id}; its elements get no standard input"));
+        print_submit_warning(&client);
         explain_array_logs(id);
         let job = wait(context, &client, id, None, None).await?;
         return Ok(job.as_ref().map_or(exit::INTERRUPTED, exit_code));
@@ -306,6 +311,7 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     }
     let id = submit_command(&client, &spec, after).await?;
     note(&format!("job {id}"));
+    print_submit_warning(&client);
     advice::print_script_notes(&spec);
     // With a head worker, or in an allocation, the other workers only serve the first.
     let ranks = if spec.min_workers() > 1 && !spec.has_head() && !spec.tasks.allocation {
