@@ -182,6 +182,7 @@ impl PullWorker {
             job: JobId(listed.job),
             record,
             holders: vec![holder],
+            shards: Vec::new(),
         };
 
         let before = self.written.get();

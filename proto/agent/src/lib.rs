@@ -15,8 +15,8 @@ pub use agent::{
     GroupPorts, LEGACY_MAX_TASKS, LaunchTask, MAX_TASKS, NAME_TAKEN, PreemptionNotice, RankBlock,
     SignalTime, TaskEvent, TaskGroupInfo, Tombstone,
 };
+pub use berth_types::ShardHolder;
 pub use object_store::{
-    DurableCopy, ResumeSource, ShardHolder, TaskStores, UploadFailure, UploadOrder, UploadResult,
-    VerifiedShard,
+    DurableCopy, ResumeSource, TaskStores, UploadFailure, UploadOrder, UploadResult, VerifiedShard,
 };
 pub use standby::{PythonImports, StandbyOrder};

@@ -1,7 +1,8 @@
 //! Orders and reports about object stores, and about checkpoints whose shards are on several nodes.
 
 use berth_types::{
-    CheckpointKey, CheckpointRecord, CheckpointShard, Epoch, JobId, StoreAccess, StoreLocation,
+    CheckpointKey, CheckpointRecord, CheckpointShard, Epoch, JobId, ShardHolder, StoreAccess,
+    StoreLocation,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,16 +24,6 @@ pub struct ResumeSource {
     /// All shards in order, or none.
     pub shards: Vec<ShardHolder>,
     pub durable: Option<DurableCopy>,
-}
-
-/// The node that has a shard on its disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardHolder {
-    pub shard: CheckpointShard,
-    /// The node's name, which must match its certificate.
-    pub node: String,
-    /// `host:port` of the node's agent.
-    pub address: String,
 }
 
 /// A checkpoint that is committed in a store.

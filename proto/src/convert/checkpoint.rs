@@ -17,7 +17,7 @@ convert! { CheckpointKey: TryFrom<v1::CheckpointKey> { job, epoch, step } }
 
 convert! { CheckpointHolder: TryFrom<v1::CheckpointHolder> { epoch, step, node, address } }
 
-convert! { CheckpointCopyOrder: TryFrom<v1::CopyOrder> { job, record: required, holders } }
+convert! { CheckpointCopyOrder: TryFrom<v1::CopyOrder> { job, record: required, holders, shards } }
 
 convert! { CheckpointCopyStore: TryFrom<v1::CopyStore> { address, copies } }
 

@@ -61,6 +61,16 @@ pub struct CheckpointHolder {
     pub address: String,
 }
 
+/// The node that has a shard on its disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardHolder {
+    pub shard: CheckpointShard,
+    /// The node's name, which must match its certificate.
+    pub node: String,
+    /// `host:port` of the node's agent.
+    pub address: String,
+}
+
 /// Instructs an agent to keep a copy of another node's checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "CopyOrder")]
@@ -69,6 +79,9 @@ pub struct CheckpointCopyOrder {
     pub record: CheckpointRecord,
     /// Nodes to fetch from, nearest first.
     pub holders: Vec<CheckpointHolder>,
+    /// For a checkpoint on several nodes, all shards in order. The agent merges them, and ignores `holders`.
+    #[serde(default)]
+    pub shards: Vec<ShardHolder>,
 }
 
 impl CheckpointCopyOrder {

@@ -93,7 +93,7 @@ pub use cause::{
 };
 pub use checkpoint::{
     CheckpointCopyOrder, CheckpointCopyStore, CheckpointFile, CheckpointHolder, CheckpointKey,
-    CheckpointLocations, CheckpointRecord, CheckpointShard,
+    CheckpointLocations, CheckpointRecord, CheckpointShard, ShardHolder,
 };
 pub use checkpoint_watch::CheckpointWatch;
 pub use compression::GradientCompression;

@@ -324,6 +324,7 @@ impl AgentTracker {
                 self.uploads.on_job_changed(key.job);
             }
             Command::RejectCheckpoint { job, .. } => self.uploads.on_job_changed(*job),
+            Command::UpdateStore(job, _) => self.copies.mark_due(*job),
             Command::ApplyPlan { bundles, .. } => self.on_plan(state, bundles, now_ms),
             Command::WithdrawEviction { job, epoch } => self.forget_notice(state, *job, *epoch),
             Command::Regroup(order) => self.generations.mark_due(order.job),

@@ -73,6 +73,9 @@ impl CheckpointCopier {
         order: &CheckpointCopyOrder,
     ) -> Result<CheckpointRecord, FetchError> {
         let _lock = self.lock_checkpoint(order.key());
+        if !order.shards.is_empty() {
+            return self.copy_shards(order);
+        }
         match self.store.find_valid(order.job, &order.record) {
             Some(copy) => Ok(copy),
             None => self.fetch_from_holders(order),

@@ -5,7 +5,9 @@ use std::io::Read;
 use std::path::Path;
 
 use berth_agent_protocol::{LaunchTask, ShardHolder};
-use berth_types::{CheckpointHolder, CheckpointRecord, CheckpointShard, JobId, UnixAccount};
+use berth_types::{
+    CheckpointCopyOrder, CheckpointHolder, CheckpointRecord, CheckpointShard, JobId, UnixAccount,
+};
 use sha2::{Digest, Sha256};
 
 use super::CheckpointCopier;
@@ -16,21 +18,45 @@ use crate::checkpoint::files::{self, CheckpointError, CheckpointManifest, io_err
 use crate::impersonate::as_account;
 
 impl CheckpointCopier {
+    /// Makes a copy that can stand in for any of the shards. The caller must hold the checkpoint's lock.
+    pub(super) fn copy_shards(
+        &self,
+        order: &CheckpointCopyOrder,
+    ) -> Result<CheckpointRecord, FetchError> {
+        if let Ok(manifest) = merged_manifest(&self.store.path(order.key()), &order.shards)
+            && let Some(copy) = self
+                .store
+                .find_valid(order.job, &with_manifest(&order.record, &manifest))
+        {
+            return Ok(copy);
+        }
+        let merged = self.merge_shards(order, None, None);
+        if merged.is_err() {
+            self.store.abandon(order.key());
+        }
+        merged
+    }
+
+    /// Without a launch, this node's own shards also come through its server, which finds out whose they are.
+    ///
     /// The caller must hold the checkpoint's lock, and abandons the download after an error.
     pub(super) fn merge_shards(
         &self,
-        launch: &LaunchTask,
-        record: &CheckpointRecord,
-        shards: &[ShardHolder],
+        order: &CheckpointCopyOrder,
+        launch: Option<&LaunchTask>,
         account: Option<&UnixAccount>,
     ) -> Result<CheckpointRecord, FetchError> {
-        let job = launch.key.job;
+        let CheckpointCopyOrder { record, shards, .. } = order;
+        let job = order.job;
         let dir = self.begin_download(job, record)?;
-        let node_rank = launch.node_rank as usize;
+        let node_rank = launch.map_or(0, |launch| launch.node_rank as usize);
+        let node_names = launch
+            .map(|launch| &launch.node_names[..])
+            .unwrap_or_default();
         // Nodes begin at different shards, so that they do not all read from the same one.
-        let first = node_rank * shards.len() / launch.node_names.len().max(1);
+        let first = node_rank * shards.len() / node_names.len().max(1);
         for holder in shards.iter().cycle().skip(first).take(shards.len()) {
-            let copied = if launch.node_names.get(node_rank) == Some(&holder.node) {
+            let copied = if node_names.get(node_rank) == Some(&holder.node) {
                 self.copy_own_shard(&holder.shard, &dir, account)
             } else {
                 self.fetch_shard(job, holder, &dir)

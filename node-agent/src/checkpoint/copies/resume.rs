@@ -45,6 +45,9 @@ impl CheckpointCopier {
                 job: launch.key.job,
                 record: record.clone(),
                 holders: holders.cloned().collect(),
+                shards: source
+                    .map(|source| source.shards.clone())
+                    .unwrap_or_default(),
             };
             let is_only_local =
                 order.holders.is_empty() && source.is_none() && !record.is_durable();
@@ -91,9 +94,6 @@ impl CheckpointCopier {
     ) -> Result<CheckpointRecord, FetchError> {
         let key = order.key();
         let source = launch.resume_source(&order.record);
-        let shards = source
-            .map(|source| source.shards.as_slice())
-            .unwrap_or_default();
         let durable = source.and_then(|source| source.durable.as_ref());
         let asked_at = Instant::now();
         let _urgency = self.suspend_rate_limit();
@@ -105,7 +105,7 @@ impl CheckpointCopier {
                 .record
                 .manifest_sha256
                 .clone_from(&durable.record.manifest_sha256);
-        } else if let Ok(manifest) = merged_manifest(&self.store.path(key), shards) {
+        } else if let Ok(manifest) = merged_manifest(&self.store.path(key), &order.shards) {
             order.record = with_manifest(&order.record, &manifest);
         }
         if let Some(copy) = self.store.find_valid(key.job, &order.record) {
@@ -115,10 +115,10 @@ impl CheckpointCopier {
             return Err(FetchError::Outage(reason));
         }
 
-        let mut result = if shards.is_empty() {
+        let mut result = if order.shards.is_empty() {
             self.fetch_from_holders(&order)
         } else {
-            self.merge_shards(launch, &order.record, shards, account)
+            self.merge_shards(&order, Some(launch), account)
         };
         if result.is_err()
             && let Some(durable) = durable

@@ -50,6 +50,7 @@ fn order_from(
         job: JOB,
         record: record.clone(),
         holders: vec![holder(node, copies, record)],
+        shards: Vec::new(),
     }
 }
 

@@ -11,7 +11,7 @@ use berth_types::{
 
 use crate::leader::Leader;
 use berth_state::apply::MAX_CHECKPOINT_HOLDERS;
-use berth_state::checkpoint::copies::{choose_copy_node, nearest_holders};
+use berth_state::checkpoint::copies::{choose_copy_node, nearest_holders, shard_holders};
 use berth_state::command::{CheckpointCopyUpdate, Command};
 use berth_state::{Job, State};
 
@@ -101,7 +101,12 @@ impl Leader<'_> {
 
     /// Reconciles the log with the copies that agents store, and rechecks every job.
     pub(crate) fn reconcile_all_copies(&mut self) {
-        let jobs = self.state.checkpoint_copies.keys().map(|key| key.job);
+        let jobs = self
+            .state
+            .checkpoint_copies
+            .keys()
+            .chain(self.state.checkpoint_shards.keys())
+            .map(|key| key.job);
         self.agents.copies.due.extend(jobs);
         for node in std::mem::take(&mut self.agents.copies.to_reconcile) {
             if let Some(&id) = self.agents.session_by_node.get(&node) {
@@ -145,9 +150,10 @@ impl Leader<'_> {
                 copies.nodes.len() >= MAX_CHECKPOINT_HOLDERS
                     || copies.holders().any(|holder| holder == node)
             });
-            // A copy that was merged from shards does not have the registered hash.
-            let is_merged = state.checkpoint_shards.contains_key(key);
-            if !is_listed_or_full && !is_merged && is_registered(state, key) {
+            // A download lacks the manifests by which a copy serves single shards.
+            let may_be_download =
+                state.checkpoint_shards.contains_key(key) && state.durable_record(*key).is_some();
+            if !is_listed_or_full && !may_be_download && is_registered(state, key) {
                 let note = CheckpointCopyUpdate::Copied(*key);
                 proposals.push(Command::RecordCopy { node, note }, None);
             }
@@ -168,7 +174,13 @@ impl Leader<'_> {
         let sessions = &mut agents.sessions;
         tracker.in_flight.retain(|_, pending| {
             let copies = state.checkpoint_copies.get(&pending.checkpoint);
-            let is_done = copies.is_none_or(|copies| copies.nodes.contains(&pending.node));
+            let is_needless = if state.checkpoint_shards.contains_key(&pending.checkpoint) {
+                state.durable_record(pending.checkpoint).is_some()
+            } else {
+                copies.is_none()
+            };
+            let is_done =
+                is_needless || copies.is_some_and(|copies| copies.nodes.contains(&pending.node));
             !is_done && sessions.contains_key(&pending.session)
         });
 
@@ -194,7 +206,8 @@ impl Leader<'_> {
                 continue;
             };
             let holders = nearest_holders(state, job.id, std::slice::from_ref(record), node);
-            if holders.is_empty() {
+            let shards = shard_holders(state, checkpoint);
+            if holders.is_empty() && shards.is_empty() {
                 // No holder has reported its address yet. The next reconciliation retries.
                 continue;
             }
@@ -202,6 +215,7 @@ impl Leader<'_> {
                 job: job.id,
                 record: record.clone(),
                 holders,
+                shards,
             });
             agents.dirty_sessions.insert(id);
             let pending = PendingCopy {
@@ -236,9 +250,22 @@ fn under_replicated<'a>(
 ) -> Option<(&'a CheckpointRecord, CheckpointKey)> {
     let record = job.checkpoints.first()?;
     let key = record.key(job.id);
-    let copies = state.checkpoint_copies.get(&key)?;
-    let is_present = |id: &&NodeId| state.nodes.get(*id).is_some_and(|node| !node.lost);
-    let present = copies.nodes.iter().filter(is_present).count();
+    let mut present = state.present_copies(key).count();
+    if let Some(set) = state.checkpoint_shards.get(&key) {
+        // Shards reach a working store sooner than one node could fetch them all.
+        if !state.job_stores.get(&job.id)?.is_failing || state.durable_record(key).is_some() {
+            return None;
+        }
+        // A copy does not protect the shard on its own node.
+        if state
+            .present_copies(key)
+            .any(|node| set.shards.iter().any(|part| part.node == node))
+        {
+            present -= 1;
+        }
+    } else if !state.checkpoint_copies.contains_key(&key) {
+        return None;
+    }
     (present < desired_copies(job) && !record.is_durable()).then_some((record, key))
 }
 

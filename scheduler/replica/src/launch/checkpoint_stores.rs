@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{DurableCopy, LaunchTask, ResumeSource, ShardHolder};
-use berth_state::checkpoint::copies::{is_on_present_nodes, reachable_checkpoints};
+use berth_agent_protocol::{DurableCopy, LaunchTask, ResumeSource};
+use berth_state::checkpoint::copies::{is_on_present_nodes, reachable_checkpoints, shard_holders};
 use berth_state::{Job, Node, State};
 use berth_types::{Attempt, CheckpointKey, CheckpointRecord, NodeId, StoreAccess, StoreUrl};
 
@@ -87,7 +87,7 @@ impl LaunchBuilder<'_> {
             let source = ResumeSource {
                 epoch: key.epoch,
                 step: key.step,
-                shards: self.shard_holders(key),
+                shards: shard_holders(self.state, key),
                 durable: self
                     .durable_copy(job, key)
                     .filter(|copy| self.may_use(node, &copy.access)),
@@ -141,25 +141,5 @@ impl LaunchBuilder<'_> {
             store_location(self.state, self.site, &job.spec, url).access
         };
         Some(DurableCopy { record, access })
-    }
-
-    /// Empty unless every shard's node is present.
-    fn shard_holders(&self, key: CheckpointKey) -> Vec<ShardHolder> {
-        let state = self.state;
-        let mut holders = Vec::new();
-        if let Some(set) = state.checkpoint_shards.get(&key)
-            && set.is_complete()
-            && state.are_shards_present(&set.shards)
-        {
-            for part in &set.shards {
-                let address = state.copy_stores.get(&part.node);
-                holders.push(ShardHolder {
-                    shard: part.shard.clone(),
-                    node: state.name_of_node(part.node).unwrap_or_default().to_owned(),
-                    address: address.map_or_else(String::new, ToString::to_string),
-                });
-            }
-        }
-        holders
     }
 }

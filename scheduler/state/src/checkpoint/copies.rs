@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{CheckpointHolder, CheckpointKey, CheckpointRecord, JobId, NodeId};
+use berth_types::{CheckpointHolder, CheckpointKey, CheckpointRecord, JobId, NodeId, ShardHolder};
 
 use crate::{Job, Node, State};
 
@@ -16,10 +16,18 @@ pub fn choose_copy_node(
     checkpoint: CheckpointKey,
     can_take: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let copies = state.checkpoint_copies.get(&checkpoint)?;
-    let holders: BTreeSet<NodeId> = copies.holders().collect();
-    let racks: BTreeSet<&str> = holders
+    let copies = state.checkpoint_copies.get(&checkpoint).into_iter();
+    let holders: BTreeSet<NodeId> = copies.flat_map(|copies| copies.holders()).collect();
+    let shard_nodes: BTreeSet<NodeId> = state
+        .shards_of(checkpoint)
         .iter()
+        .map(|part| part.node)
+        .collect();
+    if holders.is_empty() && shard_nodes.is_empty() {
+        return None;
+    }
+    let racks: BTreeSet<&str> = holders
+        .union(&shard_nodes)
         .filter_map(|id| rack_of(state, *id))
         .collect();
     let owner = state.job(checkpoint.job).map(|job| &job.spec.user);
@@ -34,10 +42,16 @@ pub fn choose_copy_node(
         .filter_map(|id| state.nodes.get(id))
         .filter(|node| is_trusted(node) && node.is_schedulable())
         .filter(|node| !holders.contains(&node.id) && can_take(node.id))
+        .filter(|node| shard_nodes.is_empty() || node.spec.admission.capabilities.object_store)
         .max_by_key(|node| {
             let is_other_rack = !racks.contains(node.spec.rack.as_str());
             let weight = rendezvous_weight(checkpoint.job, node.id);
-            (is_other_rack, weight, node.id)
+            (
+                !shard_nodes.contains(&node.id),
+                is_other_rack,
+                weight,
+                node.id,
+            )
         })
         .map(|node| node.id)
 }
@@ -72,11 +86,37 @@ pub fn reachable_checkpoints<'a>(
 
 /// True if nodes that are not lost have a copy of the checkpoint, or all of its shards.
 pub fn is_on_present_nodes(state: &State, key: CheckpointKey) -> bool {
-    if let Some(set) = state.checkpoint_shards.get(&key) {
-        return set.is_complete() && state.are_shards_present(&set.shards);
+    if let Some(set) = state.checkpoint_shards.get(&key)
+        && set.is_complete()
+        && state.are_shards_present(&set.shards)
+    {
+        return true;
     }
     let copies = state.checkpoint_copies.get(&key);
     copies.is_some_and(|copies| copies.holders().any(|node| state.is_node_present(node)))
+}
+
+/// Returns where to fetch each shard of a checkpoint; empty unless all are reachable. Merged copies are preferred, since
+/// a node reports the loss of a copy, but not that of a shard.
+pub fn shard_holders(state: &State, key: CheckpointKey) -> Vec<ShardHolder> {
+    let copies: Vec<NodeId> = state.present_copies(key).collect();
+    let mut copies = copies.iter().cycle();
+    let mut holders = Vec::new();
+    for part in state.shards_of(key) {
+        let node = *copies.next().unwrap_or(&part.node);
+        if !state.is_node_present(node) {
+            return Vec::new();
+        }
+        holders.push(ShardHolder {
+            shard: part.shard.clone(),
+            node: state.name_of_node(node).unwrap_or_default().to_owned(),
+            address: state
+                .copy_stores
+                .get(&node)
+                .map_or_else(String::new, ToString::to_string),
+        });
+    }
+    holders
 }
 
 /// Returns the nodes from which `reader` can fetch these checkpoints, those in its rack first. Lost nodes are left out,

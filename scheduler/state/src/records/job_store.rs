@@ -228,6 +228,13 @@ impl State {
         let mut shards = Vec::new();
         if let Some(set) = self.checkpoint_shards.get(&checkpoint) {
             shards.extend_from_slice(&set.shards);
+            if let Some(copy) = self.present_copies(checkpoint).next() {
+                for part in &mut shards {
+                    if !self.is_node_present(part.node) {
+                        part.node = copy;
+                    }
+                }
+            }
         } else if let Some(copies) = self.checkpoint_copies.get(&checkpoint) {
             for node in copies.holders() {
                 let shard = CheckpointShard {

@@ -82,6 +82,22 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| !node.lost)
     }
 
+    /// The present nodes that have copied a checkpoint. A copy that was merged from shards can serve each of them.
+    pub fn present_copies(&self, key: CheckpointKey) -> impl Iterator<Item = NodeId> {
+        let copies = self.checkpoint_copies.get(&key).into_iter();
+        copies
+            .flat_map(|copies| copies.nodes.iter().copied())
+            .filter(move |node| self.is_node_present(*node))
+    }
+
+    /// Empty for a whole checkpoint.
+    pub fn shards_of(&self, key: CheckpointKey) -> &[NodeShard] {
+        match self.checkpoint_shards.get(&key) {
+            Some(set) if set.is_complete() => &set.shards,
+            _ => &[],
+        }
+    }
+
     pub fn are_shards_present(&self, shards: &[NodeShard]) -> bool {
         shards.iter().all(|part| self.is_node_present(part.node))
     }

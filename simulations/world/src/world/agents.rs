@@ -352,7 +352,18 @@ impl ChaosSim<'_> {
             let has_files = !self.store.is_enabled || machine.has_shard(checkpoint, 0);
             machine.has_power && has_files && holders.any(|holder| holder.node == machine.spec.name)
         };
-        if !self.machines.iter().any(can_serve) {
+        let is_served = if order.shards.is_empty() {
+            self.machines.iter().any(can_serve)
+        } else {
+            order.shards.iter().all(|holder| {
+                self.machines.iter().any(|machine| {
+                    machine.has_power
+                        && machine.spec.name == holder.node
+                        && machine.has_shard(checkpoint, holder.shard.index)
+                })
+            })
+        };
+        if !is_served {
             let reason = "nobody is there".to_owned();
             self.schedule_agent_input(agent, delay, AgentInput::CopyFailed { checkpoint, reason });
             return;

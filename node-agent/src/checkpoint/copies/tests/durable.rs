@@ -199,3 +199,30 @@ fn copy_is_uploaded_when_original_is_damaged() {
         whole.record.manifest_sha256
     );
 }
+
+#[test]
+fn merged_copy_stands_in_for_every_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start_nodes(dir.path(), ["n0", "n1"]);
+    let mut shards = write_shards(dir.path(), &nodes);
+    let order = CheckpointCopyOrder {
+        job: JOB,
+        record: shards[0].shard.record.clone(),
+        holders: Vec::new(),
+        shards: shards.clone(),
+    };
+    let copy = nodes[1].fetch(&order).unwrap();
+    std::fs::remove_dir_all(dir.path().join("disk-0")).unwrap();
+    assert_eq!(nodes[1].fetch(&order).as_ref(), Ok(&copy));
+
+    for holder in &mut shards {
+        holder.node = "n1".to_owned();
+        holder.address.clone_from(&nodes[1].address);
+        upload(dir.path(), &nodes[1], &holder.shard).unwrap();
+    }
+    assert_eq!(
+        commit(dir.path(), 2).record.manifest_sha256,
+        copy.manifest_sha256
+    );
+    assert_whole(&resume_from(&nodes[0], &shards, None).unwrap().unwrap());
+}

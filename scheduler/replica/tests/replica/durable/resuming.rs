@@ -174,3 +174,49 @@ fn restored_job_without_a_sign_of_checkpoints_starts_in_an_outage() {
         assert_eq!(fixture.resumed_step(), None);
     }
 }
+
+#[test]
+fn shards_are_copied_while_the_store_fails_and_so_outlive_a_node() {
+    let inventory = |copies| {
+        TaskEvent::CopyStore(berth_types::CheckpointCopyStore {
+            address: "node:7601".into(),
+            copies,
+        })
+    };
+    let mut fixture = StoreFixture::with_two_steps(2);
+    let nodes = fixture.nodes.clone();
+    for node in &nodes {
+        fixture.send_from(*node, inventory(Vec::new()));
+    }
+    let answer_orders = |fixture: &mut StoreFixture| {
+        let mut count = 0;
+        for node in nodes.repeat(3) {
+            fixture.advance(1);
+            for order in fixture.take(node, |directive| &mut directive.copy) {
+                assert_eq!(order.shards.len(), 2);
+                fixture.send_from(node, inventory(vec![order.key()]));
+                count += 1;
+            }
+        }
+        count
+    };
+    assert_eq!(answer_orders(&mut fixture), 0);
+    fixture.end_upload(0, 20, upload_outage());
+    // Only the shards' own nodes take copies here, so each needs one.
+    assert_eq!(answer_orders(&mut fixture), 2);
+
+    fixture.lose(0);
+    fixture.report(1, terminated());
+    let launch = fixture.last_launch();
+    assert_eq!(steps(&launch.resume_from), [20, 10]);
+    assert_eq!(
+        launch.stores.unwrap().resume_sources[0].shards[0].node,
+        format!("n{}", nodes[1].0)
+    );
+    assert!(
+        fixture
+            .take_orders(1)
+            .iter()
+            .any(|order| order.shard.index == 0)
+    );
+}

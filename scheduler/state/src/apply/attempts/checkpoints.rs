@@ -47,6 +47,7 @@ impl Transition<'_> {
             && set.merged_record().as_ref() != Some(record)
         {
             self.state.checkpoint_shards.remove(&key);
+            self.state.checkpoint_copies.remove(&key);
         }
         if let Some(job) = self.state.job_mut(id) {
             insert_checkpoint(job, record);
