@@ -77,12 +77,15 @@ impl Store {
             }
             let checkpoint = checkpoint_url(job_dir, position.epoch, position.step);
             let mut manifests = Vec::new();
+            // A deposed leader's commit may arrive after the rest of its step was pruned.
+            let mut is_committed = false;
             for object in self.children(&checkpoint, MANIFEST_FILE)?.objects {
+                is_committed |= object.path == MANIFEST_FILE;
                 if is_shard_manifest(&object.path) {
                     manifests.push(object.url);
                 }
             }
-            if !manifests.is_empty() {
+            if is_committed || !manifests.is_empty() {
                 self.delete_step(&checkpoint, &manifests)?;
                 pruned += 1;
             }
