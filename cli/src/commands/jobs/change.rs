@@ -163,12 +163,22 @@ async fn resumed_checkpoint_text(
     {
         job = client.job(source).await?;
     }
+    let uploaded = job.durable.iter().flat_map(|status| &status.checkpoints);
+    let fallback = uploaded
+        .chain(&job.checkpoints)
+        .find(|record| record.is_durable());
     Ok(match job.newest_checkpoint() {
         Some(newest) if newest.is_durable() => format!(
             "resumes from its durable checkpoint of step {}",
             newest.step
         ),
-        Some(newest) => format!("resumes from its checkpoint of step {}", newest.step),
+        Some(newest) => match fallback {
+            Some(durable) => format!(
+                "resumes from step {} if a node still has it, or else from its durable checkpoint of step {}",
+                newest.step, durable.step
+            ),
+            None => format!("resumes from its checkpoint of step {}", newest.step),
+        },
         None => "resumes from its checkpoint".to_owned(),
     })
 }
