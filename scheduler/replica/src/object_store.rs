@@ -173,7 +173,17 @@ pub fn checkpoint_access<'a>(
     {
         return StoreAccess::site(&spec.user);
     }
-    user_access(spec, url, secrets)
+    let mut access = user_access(spec, url, secrets);
+    // Without settings of the user's, the request would go to a bucket of that name at AWS.
+    if site.is_some_and(|site| site.url.contains(url))
+        && access.settings.is_empty()
+        && access.endpoint.is_empty()
+    {
+        access.deny(format!(
+            "{url} is not among your checkpoints in the site's store, and you have no keys for it"
+        ));
+    }
+    access
 }
 
 /// The access to `url` with the user's own `secrets`, still sealed. Those for the bucket replace the general ones as a
@@ -266,11 +276,11 @@ mod tests {
             let mut spec = job_of_ada();
             spec.checkpoint.dir = dir.into();
             let target = site.url.join(key).expect(key);
-            assert_eq!(
-                checkpoint_access(Some(&site), &spec, &target, []).owner,
-                owner,
-                "{dir} {key}"
-            );
+            let access = checkpoint_access(Some(&site), &spec, &target, []);
+            assert_eq!(access.owner, owner, "{dir} {key}");
+            if owner == StoreOwner::User {
+                assert!(access.credentials().is_err(), "{dir} {key}");
+            }
         }
         assert!(
             user_access(&job_of_ada(), &url("/srv/other"), [])
