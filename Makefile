@@ -291,6 +291,7 @@ download-packages: prometheus
 	@$(NEED); need systemd-analyze 'apt-get install systemd'; need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
 	@$(call ENVIRONMENTS,apptainer training mpi mpich dask)
 
+download-frameworks: download-storage
 download-frameworks download-long:
 	@$(NEED); need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
 	@$(call ENVIRONMENTS,apptainer training mpi mpich dask slurm)

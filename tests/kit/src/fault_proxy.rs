@@ -4,7 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
 use crate::wait::DEADLINE;
@@ -22,6 +22,8 @@ pub enum Fault {
     CutResponse,
     /// The server carries out the request, and the client gets nothing.
     LoseResponse,
+    /// The server gets the request only after [`FaultProxy::release`], even if the client has died by then.
+    Hold,
     /// Answers with an S3 error.
     Refuse { status: u16, code: &'static str },
 }
@@ -43,6 +45,8 @@ struct ProxyState {
     requests: Vec<String>,
     rule: Option<FaultRule>,
     requests_before_rule: usize,
+    /// Dropping a sender releases its request.
+    held: Vec<mpsc::Sender<()>>,
     is_stopped: bool,
 }
 
@@ -114,6 +118,16 @@ impl FaultProxy {
         lock(&self.state).rule = None;
     }
 
+    pub fn is_holding(&self) -> bool {
+        !lock(&self.state).held.is_empty()
+    }
+
+    /// Heals, and forwards the held requests.
+    pub fn release(&self) {
+        self.heal();
+        lock(&self.state).held.clear();
+    }
+
     fn set_rule(&self, rule: FaultRule) {
         let mut state = lock(&self.state);
         state.requests_before_rule = state.requests.len();
@@ -125,6 +139,7 @@ impl Drop for FaultProxy {
     fn drop(&mut self) {
         let mut state = lock(&self.state);
         state.is_stopped = true;
+        state.held.clear();
         // Wakes the listener.
         let _ = TcpStream::connect_timeout(&self.address, DEADLINE);
     }
@@ -175,6 +190,11 @@ fn serve(
     match fault {
         Some(Fault::Unavailable) => return refuse(client, 503, "SlowDown"),
         Some(Fault::Refuse { status, code }) => return refuse(client, status, code),
+        Some(Fault::Hold) => {
+            let (sender, released) = mpsc::channel();
+            lock(state).held.push(sender);
+            let _ = released.recv_timeout(DEADLINE);
+        }
         _ => {}
     }
     let mut server = TcpStream::connect(upstream)?;

@@ -43,6 +43,18 @@ pub(crate) async fn run_ok(cluster: &TestCluster, args: &[&str]) -> String {
     run_cli(cluster, args).await.ok().unwrap()
 }
 
+/// Runs a bash script as `user`, and trims its standard output.
+pub(crate) async fn run_as(cluster: &TestCluster, user: &str, script: &str) -> CliOutput {
+    let mut bash = cluster.bash(script);
+    let output = tokio::time::timeout(wait::DEADLINE, bash.env("USER", user).output()).await;
+    let output = output.expect(script).unwrap();
+    CliOutput {
+        code: output.status.code(),
+        stdout: String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+    }
+}
+
 pub(crate) async fn run_json(cluster: &TestCluster, args: &[&str]) -> Value {
     let text = run_ok(cluster, &[args, &["-o", "json"]].concat()).await;
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{args:?}: {error}\n{text}"))

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod bad_input;
+mod bucket;
+mod checkpoints;
 mod cli;
 mod datasets;
 mod frameworks;

@@ -30,18 +30,14 @@ async fn prepare_pool(permanent_nodes: usize) -> TestCluster {
     cluster
 }
 
-fn set_store(cluster: &TestCluster, keys: &str) {
-    configure(
-        &cluster.master(1).unwrap().config,
-        &format!("[object_store]\n{keys}"),
-    )
-    .unwrap();
-}
-
 fn add_directory_store(cluster: &TestCluster) {
     let dir = cluster.dir().join("store");
     std::fs::create_dir(&dir).unwrap();
-    set_store(cluster, &format!("url = {dir:?}"));
+    configure(
+        &cluster.masters[&1].config,
+        &format!("object_store.url = {dir:?}"),
+    )
+    .unwrap();
 }
 
 async fn run(cluster: &TestCluster, script: &str) {
@@ -108,38 +104,22 @@ async fn loss_is_announced_and_admitted_without_a_destination() {
 }
 
 mod object_store {
-    use berth_testkit::fault_proxy::{Fault, FaultProxy};
-    use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, REGION, SECRET_ACCESS_KEY, SeaweedFs};
+    use berth_testkit::fault_proxy::Fault;
 
     use super::*;
+    use crate::bucket::TestBucket;
 
     #[tokio::test]
     async fn outputs_survive_an_outage_an_agent_restart_and_the_removal_of_their_node() {
-        let dir = tempfile::tempdir().unwrap();
-        let server = SeaweedFs::start(dir.path());
-        let proxy = FaultProxy::start(server.address());
+        let bucket = TestBucket::start();
         let mut cluster = prepare(1, 2, "fifo").await;
-        let file = cluster.dir().join("credentials");
-        std::fs::write(
-            &file,
-            format!(
-                "AWS_ACCESS_KEY_ID={ACCESS_KEY_ID}\nAWS_SECRET_ACCESS_KEY={SECRET_ACCESS_KEY}\n"
-            ),
-        )
-        .unwrap();
-        let endpoint = proxy.endpoint();
-        set_store(
-            &cluster,
-            &format!(
-                "url = \"s3://{BUCKET}/site\"\nendpoint = {endpoint:?}\nregion = {REGION:?}\ncredentials_file = {file:?}"
-            ),
-        );
-        proxy.fail_matching(".output", Fault::Unavailable);
+        configure(&cluster.masters[&1].config, &bucket.site_config()).unwrap();
+        bucket.proxy.fail_matching(".output", Fault::Unavailable);
         cluster.start_all().await.unwrap();
         run(&cluster, "run_jobs; check_jobs; has_saved 0").await;
 
         cluster.kill_agent(0);
-        proxy.heal();
+        bucket.proxy.heal();
         cluster.start_agent(0).unwrap();
         run(&cluster, "eventually has_saved 8").await;
         cluster.kill_node(0);

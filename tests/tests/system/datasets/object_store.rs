@@ -3,15 +3,14 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use berth_object_store::Store;
-use berth_testkit::fault_proxy::{Fault, FaultProxy};
-use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, REGION, SECRET_ACCESS_KEY, SeaweedFs};
+use berth_testkit::fault_proxy::Fault;
+use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 use berth_tests::cluster::CliOutput;
-use berth_tests::scenario::TIMEOUT;
 use berth_tests::{TestCluster, configure};
-use berth_types::{AttemptEnd, StoreCredentials, StoreUrl};
+use berth_types::AttemptEnd;
 
-use crate::harness::{block_until, run_ok, single_master, wait_for_output};
+use crate::bucket::{TestBucket, assert_fails, enable_secrets, set_secret, url};
+use crate::harness::{block_until, run_as, single_master, wait_for_output};
 
 const SHIPPED_SCRIPT: &str = include_str!("../../../../deploy/fetch-dataset");
 const REVOKED: Fault = Fault::Refuse {
@@ -21,15 +20,8 @@ const REVOKED: Fault = Fault::Refuse {
 
 /// A cluster whose users `ada` and `bob` have the store's keys.
 struct Site {
-    proxy: FaultProxy,
-    server: SeaweedFs,
-    /// Bypasses the proxy.
-    store: Store,
     cluster: TestCluster,
-}
-
-fn url(key: &str) -> StoreUrl {
-    StoreUrl::parse(&format!("s3://{BUCKET}/{key}")).unwrap()
+    bucket: TestBucket,
 }
 
 /// A job file whose command runs in the dataset at `key`.
@@ -39,21 +31,10 @@ fn job(key: &str, command: &str) -> String {
     )
 }
 
-#[track_caller]
-fn assert_fails(output: &CliOutput, expected: &str) {
-    let text = format!("{}{}", output.stdout, output.stderr);
-    assert!(output.code != Some(0) && text.contains(expected), "{text}");
-    assert!(!text.contains(SECRET_ACCESS_KEY));
-}
-
 impl Site {
     async fn start(agents: usize, fetch_script: Option<&str>) -> Self {
         let mut cluster = TestCluster::prepare(single_master(agents)).await.unwrap();
-        let keys = cluster.dir().join("keys");
-        run_ok(&cluster, &["secret", "new-key", keys.to_str().unwrap()]).await;
-        for master in cluster.masters.values() {
-            configure(&master.config, &format!("secret_keys = {keys:?}")).unwrap();
-        }
+        enable_secrets(&cluster).await;
         for agent in &cluster.agents {
             configure(&agent.config, "store.size = '1MiB'").unwrap();
         }
@@ -66,62 +47,32 @@ impl Site {
         }
         cluster.start_all().await.unwrap();
 
-        let server = SeaweedFs::start(cluster.dir());
-        let credentials = StoreCredentials {
-            endpoint: server.endpoint(),
-            region: REGION.to_owned(),
-            access_key_id: ACCESS_KEY_ID.to_owned(),
-            secret_access_key: SECRET_ACCESS_KEY.to_owned(),
-            ..StoreCredentials::default()
-        };
-        let site = Self {
-            proxy: FaultProxy::start(server.address()),
-            store: Store::open(&url(""), &credentials).unwrap(),
-            server,
-            cluster,
-        };
+        let bucket = TestBucket::start();
         for user in ["ada", "bob"] {
-            site.set_secret(user, "AWS_ENDPOINT_URL", &site.proxy.endpoint())
-                .await;
-            site.set_secret(user, "AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
-                .await;
-            site.set_secret(user, "AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY)
-                .await;
+            bucket.give_keys(&cluster, user).await;
         }
-        site
+        Self { cluster, bucket }
     }
 
     fn put(&self, key: &str, content: &str) {
-        self.store.put(&url(key), content.as_bytes()).unwrap();
+        self.bucket
+            .store
+            .put(&url(key), content.as_bytes())
+            .unwrap();
     }
 
     fn requests_with(&self, text: &str) -> usize {
-        self.proxy
+        self.bucket
+            .proxy
             .requests()
             .iter()
             .filter(|request| request.contains(text))
             .count()
     }
 
-    async fn shell(&self, user: &str, script: &str) -> CliOutput {
-        let mut bash = self.cluster.bash(script);
-        let output = tokio::time::timeout(TIMEOUT, bash.env("USER", user).output()).await;
-        let output = output.unwrap().unwrap();
-        CliOutput {
-            code: output.status.code(),
-            stdout: String::from_utf8_lossy(&output.stdout).trim().to_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
-    }
-
-    async fn set_secret(&self, user: &str, name: &str, value: &str) {
-        let script = format!("printf %s {value} | berth secret set {name}");
-        self.shell(user, &script).await.ok().unwrap();
-    }
-
     async fn submit(&self, user: &str, file: &str) -> CliOutput {
         fs::write(self.cluster.dir().join("job.toml"), file).unwrap();
-        self.shell(user, "berth submit job.toml --parsable").await
+        run_as(&self.cluster, user, "berth submit job.toml --parsable").await
     }
 
     /// Submits a job, so that the store can change between its submission and its start.
@@ -133,7 +84,7 @@ impl Site {
     }
 
     async fn release(&self, user: &str, id: &str) {
-        self.shell(user, &format!("berth release {id}"))
+        run_as(&self.cluster, user, &format!("berth release {id}"))
             .await
             .ok()
             .unwrap();
@@ -144,7 +95,7 @@ impl Site {
         let logs = format!("berth logs {id} --stdout && berth logs {id} --stderr >&2");
         let script =
             format!("if berth wait {id} >&2; then {logs}; else berth job {id} -o json; false; fi");
-        self.shell(user, &script).await
+        run_as(&self.cluster, user, &script).await
     }
 
     async fn run(&self, user: &str, file: &str) -> String {
@@ -171,7 +122,7 @@ async fn only_changes_are_downloaded_and_running_jobs_keep_their_version() {
 
     site.put("set/changed", "2");
     site.put("set/new", "n");
-    site.store.delete(&[url("set/gone")]).unwrap();
+    site.bucket.store.delete(&[url("set/gone")]).unwrap();
     let gang = site
         .hold("ada", &(job("set", "cat *") + "workers = 4"))
         .await;
@@ -202,13 +153,13 @@ async fn odd_keys_and_single_objects_arrive_through_faults() {
     site.put("set-2/other", "single");
     let lists = "find * -type f | LC_ALL=C sort";
     let id = site.hold("ada", &job("set/", lists)).await;
-    site.proxy.fail_randomly(1, 20);
+    site.bucket.proxy.fail_randomly(1, 20);
     site.release("ada", &id).await;
     assert_eq!(
         site.result("ada", &id).await.ok().unwrap(),
         names.join("\n") + "\nempty"
     );
-    site.proxy.heal();
+    site.bucket.proxy.heal();
     assert_eq!(
         site.run("ada", &job("set-2/other", "cat other")).await,
         "single"
@@ -227,8 +178,13 @@ async fn copy_belongs_to_one_user_and_endpoint_and_draws_their_jobs() {
     assert_eq!(site.run("ada", &file).await, adas);
     assert_eq!(site.run("bob", &file).await, bobs);
     assert_ne!(site.run("bob", &on_node(1)).await, adas);
-    site.set_secret("ada", "AWS_ENDPOINT_URL", &site.server.endpoint())
-        .await;
+    set_secret(
+        &site.cluster,
+        "ada",
+        "AWS_ENDPOINT_URL",
+        &site.bucket.server.endpoint(),
+    )
+    .await;
     assert_ne!(site.run("ada", &on_node(1)).await, adas);
 }
 
@@ -239,7 +195,7 @@ async fn outage_is_bridged_by_own_copy_or_waited_out() {
     let file = job("set", "cat file");
     site.run("ada", &file).await;
     site.put("set/file", "new");
-    site.proxy.fail_from(0, Fault::Unavailable);
+    site.bucket.proxy.fail_from(0, Fault::Unavailable);
     let adas = site.submit("ada", &file).await.ok().unwrap();
     let bobs = site.submit("bob", &file).await.ok().unwrap();
     let logs = site.result("ada", &adas).await;
@@ -249,7 +205,7 @@ async fn outage_is_bridged_by_own_copy_or_waited_out() {
     );
     assert_eq!(logs.stdout, "old");
     site.wait_for_outage(&bobs).await;
-    site.proxy.heal();
+    site.bucket.proxy.heal();
     assert_eq!(site.result("bob", &bobs).await.ok().unwrap(), "new");
 }
 
@@ -261,13 +217,13 @@ async fn revoked_key_gets_no_cached_copy_even_in_a_later_outage() {
     site.run("ada", &file).await;
     // The key loses the right to read, and then all rights.
     for refused in ["set/file", ACCESS_KEY_ID] {
-        site.proxy.heal();
+        site.bucket.proxy.heal();
         let id = site.hold("ada", &file).await;
-        site.proxy.fail_matching(refused, REVOKED);
+        site.bucket.proxy.fail_matching(refused, REVOKED);
         site.release("ada", &id).await;
         assert_fails(&site.result("ada", &id).await, "InvalidAccessKeyId");
     }
-    site.proxy.fail_from(0, Fault::Unavailable);
+    site.bucket.proxy.fail_from(0, Fault::Unavailable);
     let id = site.submit("ada", &file).await.ok().unwrap();
     site.wait_for_outage(&id).await;
 }
@@ -282,8 +238,7 @@ async fn mistakes_are_refused_early() {
     assert_fails(&site.result("ada", &id).await, "`store.size`");
     assert_eq!(site.requests_with("set/large"), 0);
 
-    site.set_secret("bob", "AWS_SECRET_ACCESS_KEY", "dummy-wrong")
-        .await;
+    set_secret(&site.cluster, "bob", "AWS_SECRET_ACCESS_KEY", "dummy-wrong").await;
     for (user, file) in [
         ("ada", file.replace(BUCKET, "no-such-bucket")),
         ("ada", job("typo", "true")),
@@ -312,5 +267,5 @@ async fn operators_own_script_keeps_fetching_s3() {
     let site = Site::start(2, Some("#!/bin/sh\necho \"$1\" > \"$2/source\"\n")).await;
     let fetched = site.run("ada", &job("set", "cat source")).await;
     assert_eq!(fetched, url("set").to_string());
-    assert!(site.proxy.requests().is_empty());
+    assert!(site.bucket.proxy.requests().is_empty());
 }

@@ -4,6 +4,7 @@ mod detection;
 mod grpc;
 mod gymnasium;
 mod launchers;
+mod object_store;
 mod resizing;
 mod single_worker;
 mod slurm;

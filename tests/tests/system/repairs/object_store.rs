@@ -2,14 +2,15 @@
 
 use std::process::Command;
 
-use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY, SeaweedFs};
+use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 use berth_tests::binaries::TestBinaries;
 use berth_tests::ports::PortAllocator;
 
+use crate::bucket::TestBucket;
+
 #[tokio::test]
 async fn runbook_restores_cluster_from_bucket_after_all_masters_disks_are_lost() {
-    let store_dir = tempfile::tempdir().unwrap();
-    let seaweed = SeaweedFs::start(store_dir.path());
+    let bucket = TestBucket::start();
     let dir = tempfile::tempdir().unwrap();
     let mut ports = PortAllocator::new();
     let bin_dir = TestBinaries::find().unwrap().berth.with_file_name("");
@@ -24,7 +25,7 @@ async fn runbook_restores_cluster_from_bucket_after_all_masters_disks_are_lost()
         .current_dir(dir.path())
         .env_clear()
         .env("PATH", path);
-    command.env("S3_ENDPOINT", seaweed.endpoint());
+    command.env("S3_ENDPOINT", bucket.server.endpoint());
     command.env("S3_BUCKET", BUCKET);
     command.env("S3_KEY_ID", ACCESS_KEY_ID);
     command.env("S3_SECRET", SECRET_ACCESS_KEY);

@@ -1,0 +1,3 @@
+//! Tests of checkpoints. The jobs' programs are in `programs`.
+
+pub(crate) mod object_store;
