@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: train bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: train test-storage bench-storage bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: prerequisites nextest venv libtorch prometheus
@@ -66,7 +66,7 @@ test: prerequisites ## test the pure cores, and each feature briefly on real pro
 
 # tests/tiers/suites.py defines the suites.
 SUITES         := system
-RELEASE_SUITES := packages frameworks kubernetes web-ui trainer traces
+RELEASE_SUITES := packages frameworks kubernetes storage web-ui trainer traces
 
 test-suites: prerequisites ## run the suites of CONTRIBUTING.md in one pool; SUITES="system web-ui"
 	@$(PYTHON) tests/tiers/suites.py filter $(SUITES) > /dev/null
@@ -77,11 +77,12 @@ test-long: ## slow tests: stragglers on real processes, multi-host launchers, mo
 test-install: ## test that cargo install from git gives a working cluster; rebuilds everything
 test-published: ## reproduce published experiments; needs the traces in BERTH_TRACES
 test-serving: ## fine-tune a real model, serve it with llama.cpp and query it with OpenAI's client; needs 3 GB
+test-storage: ## test object storage against a real S3 server, with faults; needs micromamba
 test-upgrade: ## the command lines of earlier releases against today's masters; builds those releases
-test-system test-long test-install test-published test-serving test-upgrade: test-%:
+test-system test-long test-install test-published test-serving test-storage test-upgrade: test-%:
 	@$(MAKE) test-suites SUITES=$*
 
-test-release: ## test packages, accounts, frameworks, Kubernetes, web UI, trainer and traces; needs Debian, 3 GB
+test-release: ## test packages, accounts, frameworks, Kubernetes, storage, web UI, trainer and traces; needs Debian, 3 GB
 	@$(MAKE) test-suites SUITES="$(RELEASE_SUITES)"
 
 test-all: ## every check and test; takes hours, and needs root
@@ -121,6 +122,9 @@ bench-etcd: prerequisites ## compare durable submissions with etcd's puts, in tu
 	@$(if $(ETCD),,tests/kubernetes/install .deps/kubernetes)
 	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/bench_etcd.py $(or $(ETCD),.deps/kubernetes/bin/etcd) $(ROUNDS)
+
+bench-storage: prerequisites download-storage ## compare checkpoint transfers with rclone's; MEGABYTES=2000 FILES=10000 ROUNDS=3
+	@$(CARGO) bench --locked -p berth-object-store --bench transfer -- $(or $(MEGABYTES),2000) $(or $(FILES),10000) $(ROUNDS)
 
 bench-scripts: prerequisites ## a master's memory and disk writes for 10,000 pending scripts with a 40 kB environment; JOBS=N
 	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
@@ -298,6 +302,10 @@ download-frameworks download-long:
 
 download-kubernetes:
 	@tests/kubernetes/install .deps/kubernetes
+
+download-storage:
+	@$(call ENVIRONMENTS,storage)
+	@mkdir -p .deps/tools/bin && ln -sf $(addprefix ../../frameworks/storage/bin/,weed rclone) .deps/tools/bin
 
 download-web-ui: $(PAGE)
 	@$(NEED); need "$${CHROMIUM:-chromium}" 'apt-get install chromium, or name the browser in CHROMIUM'

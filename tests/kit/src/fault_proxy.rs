@@ -1,5 +1,4 @@
-//! An HTTP proxy on loopback that injects faults. It serves one request per connection, whose body must have a
-//! `Content-Length`.
+//! An HTTP proxy on loopback that injects faults. It serves one request per connection.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -165,28 +164,9 @@ fn serve(
 ) -> io::Result<()> {
     client.set_read_timeout(Some(DEADLINE))?;
     let mut reader = BufReader::new(client);
-    let mut head = String::new();
-    let mut body_bytes = 0;
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 {
-            return Ok(());
-        }
-        match line.to_ascii_lowercase().split_once(':') {
-            None if line == "\r\n" => break,
-            Some(("connection", _)) => continue,
-            Some(("content-length", value)) => {
-                body_bytes = value.trim().parse().map_err(io::Error::other)?
-            }
-            _ => {}
-        }
-        head += &line;
-    }
+    let head = read_head(&mut reader)?;
     let fault = lock(state).record(&head);
-    let mut request = format!("{head}Connection: close\r\n\r\n").into_bytes();
-    if reader.take(body_bytes).read_to_end(&mut request)? as u64 != body_bytes {
-        return Ok(());
-    }
+    let request = read_message(&mut reader, &head)?;
     match fault {
         Some(Fault::Unavailable) => return refuse(client, 503, "SlowDown"),
         Some(Fault::Refuse { status, code }) => return refuse(client, status, code),
@@ -204,13 +184,72 @@ fn serve(
     }
     // A server may refuse a request and hang up without reading its body.
     let _ = server.write_all(&request);
-    let mut response = Vec::new();
-    let _ = server.read_to_end(&mut response);
+    // The response is parsed, since SeaweedFS can be slow to hang up.
+    let mut reader = BufReader::new(&server);
+    let response_head = read_head(&mut reader)?;
+    let response = if head.starts_with("HEAD ") {
+        response_head.into_bytes()
+    } else {
+        read_message(&mut reader, &response_head)?
+    };
     match fault {
         Some(Fault::LoseResponse) => Ok(()),
         Some(Fault::CutResponse) => client.write_all(&response[..response.len() / 2]),
         _ => client.write_all(&response),
     }
+}
+
+fn read_line(reader: &mut dyn BufRead) -> io::Result<String> {
+    let mut line = String::new();
+    if reader.read_line(&mut line)? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(line)
+}
+
+/// Reads a message's head, and changes it to end the connection after one plain exchange.
+fn read_head(reader: &mut dyn BufRead) -> io::Result<String> {
+    let mut head = String::new();
+    loop {
+        let line = read_line(reader)?;
+        match line.to_ascii_lowercase().split_once(':') {
+            None if line == "\r\n" => return Ok(head + "Connection: close\r\n\r\n"),
+            Some(("connection" | "expect", _)) => {}
+            _ => head += &line,
+        }
+    }
+}
+
+/// Reads the body that follows `head`, and returns both.
+fn read_message(reader: &mut dyn BufRead, head: &str) -> io::Result<Vec<u8>> {
+    let mut message = head.as_bytes().to_vec();
+    for line in head.to_ascii_lowercase().lines() {
+        if let Some(length) = line.strip_prefix("content-length:") {
+            append(
+                reader,
+                length.trim().parse().map_err(io::Error::other)?,
+                &mut message,
+            )?;
+        } else if line == "transfer-encoding: chunked" {
+            loop {
+                let line = read_line(reader)?;
+                let length = u64::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
+                message.extend_from_slice(line.as_bytes());
+                append(reader, length + "\r\n".len() as u64, &mut message)?;
+                if length == 0 {
+                    break;
+                }
+            }
+        }
+    }
+    Ok(message)
+}
+
+fn append(reader: &mut dyn BufRead, bytes: u64, message: &mut Vec<u8>) -> io::Result<()> {
+    if reader.take(bytes).read_to_end(message)? as u64 != bytes {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(())
 }
 
 fn refuse(mut client: &TcpStream, status: u16, code: &str) -> io::Result<()> {

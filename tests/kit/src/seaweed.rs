@@ -28,10 +28,11 @@ const PORT_FLAGS: [&str; 8] = [
     "master.port.grpc",
     "volume.port.grpc",
 ];
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 12] = [
     "-dir=.",
     "-ip=127.0.0.1",
     "-ip.bind=127.0.0.1",
+    "-master.peers=none",
     "-master.telemetry=false",
     "-master.volumeSizeLimitMB=1024",
     "-volume.max=100",
@@ -53,7 +54,7 @@ pub struct SeaweedFs {
 }
 
 impl SeaweedFs {
-    /// Starts `weed`, from `BERTH_WEED` or the `PATH`, with its data and log in `dir`.
+    /// Starts `weed`, from `BERTH_WEED` or the `PATH`, with its data and log in `dir`. Takes about 16 seconds.
     ///
     /// # Panics
     /// If it is missing or does not become ready.
@@ -68,9 +69,11 @@ impl SeaweedFs {
                 "SeaweedFS has ended: {}",
                 log()
             );
-            // A write shows that the volume server has joined.
+            // After its very first write, it stalls all others until it has run for 15 seconds.
+            let second_write = format!("PUT /ready?collection={BUCKET}");
             let is_ready = succeeds(server.s3, "GET /status", "")
-                && succeeds(server.filer, "PUT /ready", "yes");
+                && succeeds(server.filer, "PUT /ready", "yes")
+                && succeeds(server.filer, &second_write, "yes");
             is_ready.then_some(())
         });
         assert!(ready.is_ok(), "SeaweedFS is not ready: {}", log());
@@ -118,10 +121,8 @@ impl SeaweedFs {
 
     pub fn create_bucket(&self, name: &str) {
         // The filer needs no signature.
-        assert!(
-            succeeds(self.filer, &format!("POST /buckets/{name}/"), ""),
-            "cannot create the bucket {name}"
-        );
+        let create = || succeeds(self.filer, &format!("POST /buckets/{name}/"), "").then_some(());
+        wait::until_blocking("the bucket is created", create).expect("the filer should answer");
     }
 }
 
@@ -130,6 +131,12 @@ impl Drop for SeaweedFs {
         // It takes many seconds to heed SIGTERM.
         let _ = self.process.kill();
         let _ = self.process.wait();
+        // No flag moves these sockets.
+        for (flag, port) in PORT_FLAGS.iter().zip(self.s3.port()..) {
+            if let Some(service) = flag.strip_suffix(".port.grpc") {
+                let _ = std::fs::remove_file(format!("/tmp/seaweedfs-{service}-grpc-{port}.sock"));
+            }
+        }
     }
 }
 
@@ -151,18 +158,18 @@ fn claim_ports() -> TcpListener {
     panic!("no free ports in {PORTS:?}");
 }
 
+/// True also if the thing to create exists. Reads only the status, since SeaweedFS can be slow to hang up.
 fn succeeds(address: SocketAddr, request: &str, body: &str) -> bool {
-    let exchange = || -> io::Result<String> {
+    let length = body.len();
+    let request =
+        format!("{request} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}");
+    let exchange = || -> io::Result<bool> {
         let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-        let length = body.len();
-        write!(
-            stream,
-            "{request} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}"
-        )?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        Ok(response)
+        stream.set_read_timeout(Some(Duration::from_secs(3)))?;
+        stream.write_all(request.as_bytes())?;
+        let mut status = [0; "HTTP/1.0 200".len()];
+        stream.read_exact(&mut status)?;
+        Ok(status.starts_with(b"HTTP/1.0 2") || status.ends_with(b"409"))
     };
-    exchange().is_ok_and(|response| response.starts_with("HTTP/1.0 2"))
+    exchange().unwrap_or(false)
 }

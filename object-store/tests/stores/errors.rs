@@ -1,0 +1,67 @@
+//! How refusals and silence are reported. No S3 server is needed.
+
+use std::net::TcpListener;
+
+use berth_object_store::StoreErrorKind::{
+    Cancelled, Denied, Misconfigured, Unavailable, Unreachable,
+};
+use berth_object_store::{Cancellation, Store};
+use berth_testkit::fault_proxy::{ERROR_DETAIL, Fault, FaultProxy};
+use berth_types::object_store::StoreUrl;
+
+use crate::support::credentials;
+
+#[test]
+fn refusals_name_the_fix_and_hide_the_body() {
+    let unused = TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = FaultProxy::start(unused.local_addr().unwrap());
+    let url = StoreUrl::parse("s3://lab/runs").unwrap();
+    let store = Store::open(&url, &credentials(proxy.endpoint())).unwrap();
+    for (status, code, kind, expected) in [
+        (301, "PermanentRedirect", Misconfigured, "AWS_REGION"),
+        (
+            400,
+            "AuthorizationHeaderMalformed",
+            Misconfigured,
+            "AWS_REGION",
+        ),
+        (400, "ExpiredToken", Denied, "AWS_SESSION_TOKEN"),
+        (403, "RequestTimeTooSkewed", Denied, "clock"),
+        (404, "NoSuchBucket", Misconfigured, "create the bucket"),
+        (404, "", Misconfigured, "AWS_ENDPOINT_URL"),
+        (200, "", Misconfigured, "not that of an S3 store"),
+        (503, "SlowDown", Unavailable, "503 SlowDown"),
+    ] {
+        proxy.fail_from(0, Fault::Refuse { status, code });
+        for result in [store.probe_write(&url), store.probe_read(&url)] {
+            let error = result.unwrap_err();
+            let text = format!("{error} {error:?} {store:?}");
+            assert!(error.kind == kind && text.contains(expected), "{text}");
+            assert!(
+                !text.contains(ERROR_DETAIL) && !text.contains("dummy"),
+                "{text}"
+            );
+        }
+    }
+}
+
+#[test]
+fn cancellation_and_probes_do_not_wait_for_a_silent_store() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = StoreUrl::parse("s3://lab/runs").unwrap();
+    let endpoint = format!("http://{}", silent.local_addr().unwrap());
+    let store = Store::open(&url, &credentials(endpoint)).unwrap();
+    let cancellation = Cancellation::new();
+    let cancellable = store.clone().with_cancellation(cancellation.clone());
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| cancellable.head(&url));
+        let _connection = silent.accept().unwrap();
+        cancellation.cancel();
+        assert_eq!(call.join().unwrap().unwrap_err().kind, Cancelled);
+    });
+    let error = store.probe_write(&url).unwrap_err();
+    assert!(
+        error.kind == Unreachable && error.message.contains("within 5s"),
+        "{error}"
+    );
+}

@@ -1,0 +1,4 @@
+channels: [conda-forge]
+dependencies:
+  - rclone=1.73
+  - seaweedfs=4.18
