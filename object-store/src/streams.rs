@@ -9,11 +9,13 @@ use bytes::{Buf, Bytes};
 use crate::backend::{ObjectInfo, PART_BYTES};
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::multipart::{MAX_PARTS, MultipartUpload};
-use crate::runtime::{MemoryBudget, TRANSFER_BUDGET_BYTES};
+use crate::runtime::MemoryBudget;
 use crate::store::Store;
 
 /// A reader's requests double from this size, so that a look at an object's beginning is cheap.
 const FIRST_READ_BYTES: u64 = 256 << 10;
+/// Parts cannot grow with a stream, since Cloudflare R2 wants them equal.
+const MAX_STREAM_BYTES: u64 = PART_BYTES * MAX_PARTS;
 
 /// Reads one version of an object, and fails if that is replaced. It holds no request open between reads.
 pub struct ObjectReader {
@@ -25,7 +27,7 @@ pub struct ObjectReader {
     request_bytes: u64,
 }
 
-/// Writes an object of up to 290 GB, which appears at `finish`.
+/// Writes an object that appears at `finish`. In a bucket it may have up to 78 GiB.
 pub struct ObjectWriter {
     store: Store,
     url: StoreUrl,
@@ -116,18 +118,13 @@ impl ObjectWriter {
         Ok(self.sent_bytes)
     }
 
-    /// Parts grow only once half of them are used, since some stores want them equal.
-    fn part_bytes(&self) -> usize {
-        if self.sent_bytes < PART_BYTES * MAX_PARTS / 2 {
-            PART_BYTES as usize
-        } else {
-            TRANSFER_BUDGET_BYTES as usize
-        }
-    }
-
     fn send_part(&mut self) -> Result<MultipartUpload> {
         if let Some(error) = &self.failure {
             return Err(error.clone());
+        }
+        if self.url.bucket().is_some() && self.sent_bytes >= MAX_STREAM_BYTES {
+            let problem = format!("exceeds the limit of {} GiB", MAX_STREAM_BYTES >> 30);
+            return Err(StoreError::at(&self.url, StoreErrorKind::Local, problem));
         }
         let data = Bytes::from(std::mem::take(&mut self.buffer));
         self.sent_bytes += data.len() as u64;
@@ -148,11 +145,11 @@ impl ObjectWriter {
 
 impl Write for ObjectWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.buffer.len() == self.part_bytes() && !data.is_empty() {
+        if self.buffer.len() == PART_BYTES as usize && !data.is_empty() {
             self.upload = Some(self.send_part()?);
-            self.buffer.reserve_exact(self.part_bytes());
+            self.buffer.reserve_exact(PART_BYTES as usize);
         }
-        let count = data.len().min(self.part_bytes() - self.buffer.len());
+        let count = data.len().min(PART_BYTES as usize - self.buffer.len());
         self.buffer.extend_from_slice(&data[..count]);
         Ok(count)
     }
@@ -160,5 +157,33 @@ impl Write for ObjectWriter {
     /// Does nothing, since parts have a fixed size.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::object_store::StoreCredentials;
+
+    use super::*;
+
+    #[test]
+    fn parts_keep_their_size_up_to_the_limit() {
+        let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let credentials = StoreCredentials {
+            endpoint: format!("http://{}", unused.local_addr().unwrap()),
+            access_key_id: "dummy".to_owned(),
+            secret_access_key: "dummy".to_owned(),
+            ..StoreCredentials::default()
+        };
+        let url = StoreUrl::parse("s3://lab/large").unwrap();
+        let mut writer = Store::open(&url, &credentials)
+            .unwrap()
+            .writer(&url)
+            .unwrap();
+        writer.sent_bytes = MAX_STREAM_BYTES - PART_BYTES;
+        let data = vec![0; PART_BYTES as usize + 1];
+        assert_eq!(writer.write(&data).unwrap(), PART_BYTES as usize);
+        writer.sent_bytes = MAX_STREAM_BYTES;
+        assert!(writer.finish().unwrap_err().message.contains("78 GiB"));
     }
 }
