@@ -119,8 +119,20 @@ impl Drop for MultipartUpload {
 
 impl Store {
     /// Aborts the unfinished uploads below `prefix` that began before the given time, and returns their number.
+    /// If the keys or the store do not allow that, they are left to the bucket's lifecycle rule.
     pub fn abort_uploads(&self, prefix: &StoreUrl, started_before_ms: u64) -> Result<usize> {
-        self.abort_uploads_if(prefix, &|found| found.started_ms < started_before_ms)
+        match self.abort_uploads_if(prefix, &|found| found.started_ms < started_before_ms) {
+            Err(error)
+                if prefix.bucket().is_some()
+                    && matches!(
+                        error.kind,
+                        StoreErrorKind::Denied | StoreErrorKind::Misconfigured
+                    ) =>
+            {
+                Ok(0)
+            }
+            result => result,
+        }
     }
 
     pub(crate) fn abort_uploads_if(
