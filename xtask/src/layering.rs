@@ -337,7 +337,7 @@ pub(crate) const THIRD_PARTY_OWNERS: &[(&str, &[&str])] = &[
     ("nvml-wrapper", &["berth-agent"]),
     ("nvml-wrapper-sys", &["berth-fake-nvml"]),
     ("sd-notify", &["berth-host"]),
-    ("rcgen", &["berth-tls"]),
+    ("rcgen", &["berth-tls", "berth-object-store"]), // the latter only in tests
     ("ring", &["berth-tls"]),
     ("rustls", &["berth-tls", "berth-object-store"]),
     ("tokio-rustls", &["berth-tls"]),

@@ -52,6 +52,11 @@ impl ErrorResponse {
         }
     }
 
+    /// AWS has no code of its own for a missing checksum.
+    pub(super) fn may_want_checksum(&self) -> bool {
+        matches!(self.code.as_str(), "InvalidRequest" | "MissingContentMD5")
+    }
+
     fn classify(&self) -> StoreError {
         use StoreErrorKind::{Changed, Conflict, Denied, Misconfigured, NotFound, Unavailable};
         let error = |kind| StoreError::new(kind, self.to_string().trim_end());
@@ -86,6 +91,8 @@ impl ErrorResponse {
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to keys that may do this",
             ),
             (412, _) => error(Changed),
+            (413, _) => error(Misconfigured)
+                .with_hint("raise the limit on a request's size in the store or its proxy"),
             // A completion that fails late has already sent its 200.
             (200 | 408 | 429 | 500 | 502.., _)
             | (

@@ -1,5 +1,7 @@
 //! A store in an S3 bucket.
 
+mod certificates;
+mod checksums;
 mod endpoint;
 mod errors;
 mod listings;
@@ -19,6 +21,7 @@ use object_store::{
     GetOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, StaticCredentialProvider,
 };
 
+use self::checksums::ChecksumTransport;
 use self::endpoint::BucketEndpoint;
 use self::errors::{ErrorResponse, failed, find_cause};
 use self::transport::HttpTransport;
@@ -81,7 +84,11 @@ impl S3Backend {
                 max_retries: 0,
                 ..RetryConfig::default()
             })
-            .with_http_connector(transport.clone())
+            .with_http_connector(ChecksumTransport::new(
+                transport.clone(),
+                keys_of(credentials)?,
+                &endpoint.region,
+            ))
             .build()
             .map_err(|error| StoreError::new(StoreErrorKind::Misconfigured, error))?;
         Ok(Self {

@@ -12,24 +12,23 @@ use berth_types::object_store::{StoreCredentials, StoreOwner};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
-use hyper::body::{Body, Frame, SizeHint};
-use hyper::header::{CONTENT_RANGE, RANGE};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{
+    ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, RANGE,
+};
 use hyper::http::response::Parts;
 use hyper::{Method, Response, StatusCode};
 use hyper_rustls::{ConfigBuilderExt, HttpsConnector};
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::{Client, connect};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
-    HttpResponse, HttpService,
+    HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::Notify;
 
+use super::certificates::{BundleVerifier, CA_HINT, certificate_hint};
 use super::endpoint::{BucketEndpoint, check_address};
 use super::errors::{ENDPOINT_HINT, ErrorResponse, find_cause, next_cause};
 use super::listings::parse_xml;
@@ -43,7 +42,6 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(300);
 /// S3 closes idle connections after about 20 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const FRAME_BYTES: usize = 128 << 10;
-const CA_HINT: &str = "give the certificate of the store's CA as PEM text (AWS_CA_BUNDLE)";
 
 #[derive(Clone, Debug)]
 pub(super) struct HttpTransport(
@@ -66,21 +64,56 @@ impl HttpTransport {
         Ok(Self(client))
     }
 
-    async fn exchange(
+    async fn send(
         &self,
         request: HttpRequest,
-        progress: Arc<Notify>,
-    ) -> Result<Response<Bytes>> {
+        progress: &Arc<Notify>,
+    ) -> Result<Response<Incoming>> {
         let request = request.map(|rest| WatchedBody {
             current: Bytes::new(),
             rest,
             progress: progress.clone(),
         });
-        let response = self
-            .0
+        self.0
             .request(request)
             .await
-            .map_err(|error| no_answer(&error))?;
+            .map_err(|error| no_answer(&error))
+    }
+
+    /// Google and Cloudflare decompress a gzip-encoded object unless the request accepts gzip. Only a second request
+    /// does, since it also invites proxies to compress other objects.
+    async fn send_read(
+        &self,
+        mut request: HttpRequest,
+        progress: &Arc<Notify>,
+    ) -> Result<Response<Incoming>> {
+        for _ in 0..2 {
+            let response = self.send(request.clone(), progress).await?;
+            if !is_transcoded(&response) {
+                return Ok(response);
+            }
+            // Left out of the signature, because Google rewrites it.
+            request
+                .headers_mut()
+                .insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        let error = StoreError::new(
+            StoreErrorKind::Misconfigured,
+            "the store does not send the object as it is stored",
+        );
+        Err(error.with_hint("remove the object's Content-Encoding, or check the endpoint"))
+    }
+
+    async fn exchange(
+        &self,
+        request: HttpRequest,
+        progress: Arc<Notify>,
+    ) -> Result<Response<Bytes>> {
+        let response = if request.headers().contains_key(RANGE) {
+            self.send_read(request, &progress).await?
+        } else {
+            self.send(request, &progress).await?
+        };
         let (head, mut body) = response.into_parts();
         let mut data = Vec::with_capacity(body.size_hint().lower().min(PART_BYTES) as usize);
         while let Some(frame) = body.frame().await {
@@ -123,12 +156,6 @@ impl HttpTransport {
     }
 }
 
-impl HttpConnector for HttpTransport {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
 #[async_trait]
 impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
@@ -157,6 +184,17 @@ impl HttpService for HttpTransport {
     }
 }
 
+/// A store that changes an object's encoding on the way ignores the range, and seldom knows the length.
+fn is_transcoded(response: &Response<Incoming>) -> bool {
+    let headers = response.headers();
+    let is_gzip = headers
+        .get("x-goog-stored-content-encoding")
+        .is_some_and(|stored| stored == "gzip");
+    let is_decompressed = is_gzip && !headers.contains_key(CONTENT_ENCODING);
+    let lacks_length = headers.contains_key(ETAG) && !headers.contains_key(CONTENT_LENGTH);
+    response.status() == StatusCode::OK && (is_decompressed || lacks_length)
+}
+
 /// Some stores answer 200 if a range covers the whole object. `object_store` accepts only what AWS answers.
 fn normalise_range(head: &mut Parts, length: usize) {
     if length == 0 {
@@ -176,8 +214,9 @@ fn no_answer(mut error: &(dyn Error + 'static)) -> StoreError {
     while let Some(cause) = next_cause(error) {
         error = cause;
     }
-    if let Some(rustls::Error::InvalidCertificate(_)) = error.downcast_ref() {
-        return StoreError::new(StoreErrorKind::Misconfigured, error).with_hint(CA_HINT);
+    if let Some(rustls::Error::InvalidCertificate(problem)) = error.downcast_ref() {
+        return StoreError::new(StoreErrorKind::Misconfigured, error)
+            .with_hint(certificate_hint(problem));
     }
     StoreError::new(StoreErrorKind::Unreachable, error).with_hint(ENDPOINT_HINT)
 }
@@ -186,24 +225,25 @@ fn no_answer(mut error: &(dyn Error + 'static)) -> StoreError {
 fn tls_config(endpoint: &BucketEndpoint, ca_pem: &str) -> Result<ClientConfig, Box<dyn Error>> {
     static SYSTEM: OnceLock<ClientConfig> = OnceLock::new();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let is_https = endpoint.url.starts_with("https:");
-    if is_https && ca_pem.is_empty() {
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()?;
+    if !endpoint.url.starts_with("https:") {
+        return Ok(builder
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth());
+    }
+    if ca_pem.is_empty() {
         if let Some(config) = SYSTEM.get() {
             return Ok(config.clone());
         }
         let config = builder.try_with_platform_verifier()?.with_no_client_auth();
         return Ok(SYSTEM.get_or_init(|| config).clone());
     }
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(
-        CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map_while(Result::ok),
-    );
-    if is_https && roots.is_empty() {
-        return Err("the CA bundle holds no certificate".into());
-    }
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    let verifier = Arc::new(BundleVerifier::new(ca_pem, provider)?);
+    Ok(builder
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth())
 }
 
 /// Checks the very addresses that are dialled, since a name can resolve differently each time.

@@ -19,8 +19,11 @@ macro_rules! on_both_stores {
     };
 }
 
+mod certificates;
 mod checkpoints;
 mod errors;
+mod mock;
 mod objects;
+mod providers;
 mod seaweed;
 mod support;
