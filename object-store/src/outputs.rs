@@ -5,8 +5,9 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::ops::RangeBounds;
 
-use berth_types::{Rank, StoreUrl, TaskKey};
+use berth_types::{Epoch, Rank, StoreUrl, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, StoreError, StoreErrorKind};
@@ -241,12 +242,18 @@ impl OutputArchives {
         })
     }
 
-    /// Deletes the archives that are older than `retention_ms`, and abandoned uploads.
-    pub fn prune(&self, now_ms: u64, retention_ms: u64) -> Result<()> {
+    /// Deletes the archives of `epochs` that are older than `retention_ms`, and abandoned uploads.
+    pub fn prune(
+        &self,
+        now_ms: u64,
+        retention_ms: u64,
+        epochs: impl RangeBounds<Epoch>,
+    ) -> Result<()> {
         let mut expired = Vec::new();
         for object in self.store.list(&self.dir) {
             let object = object?;
-            if object.modified_ms.saturating_add(retention_ms) < now_ms && is_archive(&object.path)
+            if object.modified_ms.saturating_add(retention_ms) < now_ms
+                && archive_epoch(&object.path).is_some_and(|epoch| epochs.contains(&epoch))
             {
                 expired.push(object.url);
             }
@@ -261,14 +268,14 @@ impl OutputArchives {
     }
 }
 
-fn is_archive(mut path: &str) -> bool {
-    for prefix in ["job-", "/epoch-", "-rank-"] {
-        let Some(rest) = path.strip_prefix(prefix) else {
-            return false;
-        };
-        path = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+/// `None` unless the path is that of an archive.
+fn archive_epoch(path: &str) -> Option<Epoch> {
+    let (job, rest) = path.strip_prefix("job-")?.split_once("/epoch-")?;
+    let (epoch, rest) = rest.split_once("-rank-")?;
+    if job.parse::<u64>().is_err() || !rest.ends_with(".output") || rest.contains('/') {
+        return None;
     }
-    path.ends_with(".output") && !path.contains('/')
+    epoch.parse().ok().map(Epoch)
 }
 
 impl ArchiveReader {
@@ -389,15 +396,16 @@ mod tests {
     }
 
     #[test]
-    fn only_expired_archives_are_pruned() {
+    fn only_expired_archives_of_own_epochs_are_pruned() {
         let dir = tempfile::tempdir().unwrap();
         let archives = archives(&dir);
         let foreign = archives.dir.join("job-0/notes.output").unwrap();
         archives.store.put(&foreign, b"mine").unwrap();
         let now_ms = archives.store.head(&foreign).unwrap().modified_ms + 10;
-        archives.prune(now_ms, 3_600_000).unwrap();
+        archives.prune(now_ms, 3_600_000, ..).unwrap();
+        archives.prune(now_ms, 1, Epoch(1_001)..).unwrap();
         assert_eq!(archives.store.list(&archives.dir).count(), 3);
-        archives.prune(now_ms, 1).unwrap();
+        archives.prune(now_ms, 1, ..).unwrap();
         assert_eq!(archives.store.list(&archives.dir).count(), 1);
         assert!(archives.store.head(&foreign).is_ok());
     }

@@ -16,7 +16,7 @@ use berth_replica::object_store::{
     SiteStore, StoreAnswer, StoreFailure, StoreOperation, StoreRequest,
 };
 use berth_types::object_store::checkpoint_url;
-use berth_types::{CheckpointKey, CheckpointRecord, StoreAccess, StoreLocation, StoreUrl};
+use berth_types::{CheckpointKey, CheckpointRecord, JobId, StoreAccess, StoreLocation, StoreUrl};
 use tokio::runtime::Handle;
 
 use self::workers::{StorePurpose, StoreWorkers};
@@ -102,8 +102,9 @@ pub(crate) fn start_request(shared: &MasterContext, request: StoreRequest) {
 }
 
 async fn answer(shared: MasterContext, request: StoreRequest) {
+    let job = request.job;
     let operation = request.operation.clone();
-    let work = move |store: &Store, job_dir: &StoreUrl| execute(store, job_dir, operation);
+    let work = move |store: &Store, job_dir: &StoreUrl| execute(store, job, job_dir, operation);
     let result = with_store(
         &shared,
         request.job_dir,
@@ -113,7 +114,7 @@ async fn answer(shared: MasterContext, request: StoreRequest) {
     )
     .await;
     let answer = StoreAnswer {
-        job: request.job,
+        job,
         operation: request.operation,
         result: result.map_err(|error| StoreFailure {
             is_damage: error.is_damage() || error.kind == StoreErrorKind::Conflict,
@@ -126,6 +127,7 @@ async fn answer(shared: MasterContext, request: StoreRequest) {
 
 fn execute(
     store: &Store,
+    job: JobId,
     job_dir: &StoreUrl,
     operation: StoreOperation,
 ) -> Result<Vec<CheckpointRecord>, StoreError> {
@@ -138,13 +140,10 @@ fn execute(
             let url = checkpoint_url(job_dir, epoch, step);
             Ok(vec![store.commit_checkpoint(&url, shards)?])
         }
-        StoreOperation::Prune { before, keep } => {
-            let position = |key: CheckpointKey| CheckpointPosition {
-                epoch: key.epoch,
-                step: key.step,
-            };
-            let keep = Vec::from_iter(keep.into_iter().map(position));
-            store.prune_checkpoints(job_dir, before.map(position), &keep)?;
+        StoreOperation::Prune { .. } => {
+            store.prune_checkpoints(job_dir, &|CheckpointPosition { epoch, step }| {
+                operation.deletes(CheckpointKey { job, epoch, step })
+            })?;
             Ok(Vec::new())
         }
         StoreOperation::List { limit } => store.find_checkpoints(job_dir, limit),

@@ -45,9 +45,14 @@ pub(crate) async fn expire(shared: &MasterContext) {
         Duration::from_millis(MIN_SWEEP_INTERVAL_MS.max(retention_ms / SWEEPS_PER_RETENTION));
     let mut leader = shared.leader.clone();
     while leader.wait_for(|leader| leader.is_self).await.is_ok() {
+        let Ok(epochs) = shared.current_state().await.map(|state| state.own_epochs()) else {
+            tokio::time::sleep(Duration::from_millis(MIN_SWEEP_INTERVAL_MS)).await;
+            continue;
+        };
         let shared = shared.clone();
         let root = site.url.clone();
-        let sweep = move || site_archives(&shared, &root)?.prune(berth_tls::now_ms(), retention_ms);
+        let sweep =
+            move || site_archives(&shared, &root)?.prune(berth_tls::now_ms(), retention_ms, epochs);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(sweep).await {
             tracing::warn!(%error, "expired logs and results cannot be deleted");
         }

@@ -107,7 +107,7 @@ impl MovedOutputs {
         if self.dir("outputs").exists()
             && let Err(error) = self
                 .archives()
-                .and_then(|archives| archives.prune(wall_ms(), MOVED_RETENTION_MS))
+                .and_then(|archives| archives.prune(wall_ms(), MOVED_RETENTION_MS, ..))
         {
             tracing::warn!(%error, "expired outputs of other nodes cannot be deleted");
         }

@@ -62,17 +62,16 @@ impl Store {
         Ok(Vec::new())
     }
 
-    /// Deletes what Berth wrote of the steps before `before` (or of all) that are not in `keep`, committed or not. Returns
+    /// Deletes what Berth wrote of the steps that `is_obsolete` selects, committed or not. Returns
     /// their number. The next call finishes what an interrupted one has begun.
     pub fn prune_checkpoints(
         &self,
         job_dir: &StoreUrl,
-        before: Option<CheckpointPosition>,
-        keep: &[CheckpointPosition],
+        is_obsolete: &dyn Fn(CheckpointPosition) -> bool,
     ) -> Result<usize> {
         let mut pruned = 0;
         for position in self.steps(job_dir)? {
-            if keep.contains(&position) || before.is_some_and(|before| position >= before) {
+            if !is_obsolete(position) {
                 continue;
             }
             let checkpoint = checkpoint_url(job_dir, position.epoch, position.step);

@@ -106,11 +106,12 @@ fn pruning_deletes_only_our_files(test: &TestStore) {
         test.store.put(&job.join(path).unwrap(), b"mine").unwrap();
     }
 
-    let before = Some(CheckpointPosition::from(&newest));
+    let is_obsolete = |step: CheckpointPosition| {
+        step < CheckpointPosition::from(&newest) && step != CheckpointPosition::from(&kept)
+    };
     for expected in [2, 0] {
         assert_eq!(
-            test.store
-                .prune_checkpoints(&job, before, &[(&kept).into()]),
+            test.store.prune_checkpoints(&job, &is_obsolete),
             Ok(expected)
         );
     }
@@ -120,7 +121,7 @@ fn pruning_deletes_only_our_files(test: &TestStore) {
         test.store.find_checkpoints(&job, 9).unwrap(),
         [newest, kept]
     );
-    assert_eq!(test.store.prune_checkpoints(&job, None, &[]), Ok(3));
+    assert_eq!(test.store.prune_checkpoints(&job, &|_| true), Ok(3));
     assert_eq!(test.paths(JOB), theirs);
 }
 
@@ -131,7 +132,7 @@ fn stale_upload_leaves_nothing(test: &TestStore) {
     let (url, job) = (test.step(JOB, 1), test.url(JOB));
     let result = store.upload_shard(&url, 0, &manifest(1, &saved), &mut |file| {
         if file.path == "a" {
-            assert_eq!(test.store.prune_checkpoints(&job, None, &[]), Ok(1));
+            assert_eq!(test.store.prune_checkpoints(&job, &|_| true), Ok(1));
         } else {
             let first = url.join("a").unwrap();
             berth_testkit::wait::until_blocking("the first file arrives", || {
@@ -143,7 +144,7 @@ fn stale_upload_leaves_nothing(test: &TestStore) {
         file_with(&saved[&file.path])
     });
     assert_eq!(result.unwrap_err().kind, Cancelled);
-    assert_eq!(test.store.prune_checkpoints(&job, None, &[]), Ok(1));
+    assert_eq!(test.store.prune_checkpoints(&job, &|_| true), Ok(1));
     assert_eq!(test.paths(JOB), [""; 0]);
 }
 

@@ -50,7 +50,7 @@ fn random_faults_are_retried() {
         test.proxy().fail_randomly(seed, 15);
         round_trip(&test, &job);
         assert_eq!(
-            test.store.prune_checkpoints(&test.url(&job), None, &[]),
+            test.store.prune_checkpoints(&test.url(&job), &|_| true),
             Ok(1)
         );
         assert_eq!(test.paths(&job), [""; 0]);
@@ -63,7 +63,7 @@ fn death_at_any_request_tears_and_leaks_nothing() {
     let saved = checkpoint();
     for n in 0.. {
         let job = format!("death-{n}");
-        let prune = || test.store.prune_checkpoints(&test.url(&job), None, &[]);
+        let prune = || test.store.prune_checkpoints(&test.url(&job), &|_| true);
         test.proxy().fail_from(n, DENIED);
         let result = test.save(&job, 1, &saved).and_then(|_| prune());
         test.proxy().heal();
@@ -78,7 +78,7 @@ fn death_at_any_request_tears_and_leaks_nothing() {
     // Pruned only now, when no request of a dead client is still on its way.
     for job in test.store.list_directories(&test.root).unwrap() {
         test.store
-            .prune_checkpoints(&test.url(&job), None, &[])
+            .prune_checkpoints(&test.url(&job), &|_| true)
             .unwrap();
     }
     assert_eq!(test.paths(""), [""; 0]);

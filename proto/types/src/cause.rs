@@ -65,6 +65,13 @@ impl NodeDrain {
 
 impl AttemptEnd {
     pub const STORE_OUTAGE: &str = "its object store is unavailable";
+    pub const FROM_LOST: &str =
+        "it has `checkpoint.from`, but all its checkpoints are missing or damaged";
+
+    /// True if the attempt was stopped because it would have trained from scratch.
+    pub fn is_from_lost(&self) -> bool {
+        matches!(self, Self::NotStarted { reason } if reason.starts_with(Self::FROM_LOST))
+    }
 
     /// True if the attempt could not start for an outage of an object store.
     pub fn is_store_outage(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Where a job's durable checkpoints go, whose keys open a URL, and what the leader asks its shell to do in a store.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use berth_state::{Job, State};
 use berth_template::JobInstance;
@@ -55,9 +56,22 @@ pub enum StoreOperation {
         /// This and all later ones stay. `None` sets no bound.
         before: Option<CheckpointKey>,
         keep: Vec<CheckpointKey>,
+        /// The steps that this cluster may have written. All others stay.
+        own: Option<RangeInclusive<CheckpointKey>>,
     },
     /// Yields the committed checkpoints, newest first.
     List { limit: usize },
+}
+
+impl StoreOperation {
+    pub fn deletes(&self, step: CheckpointKey) -> bool {
+        let Self::Prune { before, keep, own } = self else {
+            return false;
+        };
+        own.as_ref().is_some_and(|own| own.contains(&step))
+            && before.is_none_or(|before| step < before)
+            && !keep.contains(&step)
+    }
 }
 
 /// Repeats the request's job and operation, since it may arrive in a later term.

@@ -1,12 +1,14 @@
 //! The leader deletes the checkpoints of finished jobs from the site's store.
 //!
 //! A directory goes only if the history has its job, with the same user and submission time. So the jobs of another
-//! cluster stay, as do those that a restore or `history.keep` has removed from the history.
+//! cluster stay, as do those that a restore or `history.keep` has removed from the history. In a directory, only the
+//! steps of [`State::own_epochs`] go.
 //!
 //! The job's end and the last write in its directory must both be `retention` ago. While a job needs a
 //! directory, a marker there is rewritten, which other clusters and restored ones see too.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use berth_api::{Request, Response};
 use berth_object_store::{Store, StoreError};
 use berth_replica::object_store::SiteStore;
 use berth_state::State;
-use berth_types::{CheckpointRecord, JobId, StoreUrl};
+use berth_types::{CheckpointRecord, Epoch, JobId, StoreUrl};
 use tracing::{info, warn};
 
 use super::workers::{StorePurpose, worker_error};
@@ -97,6 +99,7 @@ impl CheckpointSweep<'_> {
         let Ok(state) = self.shared.current_state().await else {
             return Ok(());
         };
+        let epochs = state.own_epochs();
         let scan = tokio::task::spawn_blocking(move || dirs_in_use(&state));
         let in_use = scan.await.map_err(worker_error)?;
         let cutoff_ms = self.cutoff_ms;
@@ -108,7 +111,8 @@ impl CheckpointSweep<'_> {
                 self.call(move |store, _| mark_in_use(store, &dir.url))
                     .await
             } else if self.has_expired(&dir).await {
-                self.call(move |store, _| delete_if_unused(store, &dir.url, cutoff_ms))
+                let epochs = epochs.clone();
+                self.call(move |store, _| delete_if_unused(store, &dir.url, cutoff_ms, &epochs))
                     .await
             } else {
                 continue;
@@ -186,13 +190,18 @@ fn dirs_in_use(state: &State) -> BTreeSet<StoreUrl> {
     dirs
 }
 
-fn delete_if_unused(store: &Store, job_dir: &StoreUrl, cutoff_ms: u64) -> Result<(), StoreError> {
+fn delete_if_unused(
+    store: &Store,
+    job_dir: &StoreUrl,
+    cutoff_ms: u64,
+    epochs: &RangeInclusive<Epoch>,
+) -> Result<(), StoreError> {
     for object in store.list(job_dir) {
         if object?.modified_ms >= cutoff_ms {
             return Ok(());
         }
     }
-    let count = store.prune_checkpoints(job_dir, None, &[])?;
+    let count = store.prune_checkpoints(job_dir, &|step| epochs.contains(&step.epoch))?;
     if count > 0 {
         info!(%job_dir, count, "deleted expired checkpoints");
     }

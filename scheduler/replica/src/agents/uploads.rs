@@ -11,6 +11,7 @@
 
 mod next_step;
 mod orders;
+mod pruning;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,7 @@
 mod endings;
 mod placement;
 mod resuming;
+mod sharing;
 mod uploads;
 
 use std::collections::BTreeMap;
@@ -47,6 +48,19 @@ fn spec(workers: u32) -> JobSpec {
 
 fn key(step: u64) -> CheckpointKey {
     checkpoint_record(step).key(JOB)
+}
+
+fn key_in(epoch: u32, step: u64) -> CheckpointKey {
+    CheckpointKey {
+        epoch: Epoch(epoch),
+        ..key(step)
+    }
+}
+
+/// In a cluster that was never restored.
+fn pruning_of(before: Option<CheckpointKey>, keep: Vec<CheckpointKey>) -> StoreOperation {
+    let own = Some(key(0)..=key_in(1_000, u64::MAX));
+    StoreOperation::Prune { before, keep, own }
 }
 
 fn steps(records: &[CheckpointRecord]) -> Vec<u64> {

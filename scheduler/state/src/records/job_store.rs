@@ -34,6 +34,9 @@ pub struct JobStore {
     /// [`State::epoch_floor`] at the last listing. Each restore raises that.
     pub listed_floor: u32,
     pub ended: Option<EndedJob>,
+    /// Where this cluster's own steps begin. `None` from a listing until the next commit.
+    #[serde(default)]
+    pub first_commit: Option<CheckpointKey>,
 }
 
 /// A checkpoint on nodes' disks. Until its upload begins, a whole one has an entry for each holder.
@@ -103,6 +106,7 @@ impl JobStore {
             warned_ms: None,
             listed_floor: 0,
             ended: None,
+            first_commit: None,
         }
     }
 

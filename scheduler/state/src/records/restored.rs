@@ -1,6 +1,7 @@
 //! Restores the state from a backup, and tracks the jobs that started after the backup was taken.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_types::attempt::EXIT_UNKNOWN;
@@ -188,6 +189,13 @@ impl State {
     /// True if an attempt began before the last restore, so that agents may have had orders for it that the state lacks.
     pub fn predates_restore(&self, epoch: Epoch) -> bool {
         epoch.0 <= self.epoch_floor
+    }
+
+    /// The epochs that are neither those of the cluster that this one was restored from, nor those of its own restored
+    /// copies. Either may be running, with the same stores.
+    pub fn own_epochs(&self) -> RangeInclusive<Epoch> {
+        Epoch(self.epoch_floor.saturating_add(1))
+            ..=Epoch(self.epoch_floor.saturating_add(EPOCH_BUMP))
     }
 
     /// True if the lost cluster may have started this attempt after the backup, and it has not ended since.

@@ -27,10 +27,12 @@ pub enum JobConcern {
     MayGrow,
     /// The spec requests a notification of a long wait, which may yet be sent.
     LongWait,
+    /// The job inherits checkpoints, which pruning must spare.
+    Inheritance,
 }
 
 impl JobConcern {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Stragglers,
         Self::LostTasks,
         Self::RoleStart,
@@ -38,6 +40,7 @@ impl JobConcern {
         Self::Regrouping,
         Self::MayGrow,
         Self::LongWait,
+        Self::Inheritance,
     ];
 
     fn bit(self) -> u8 {
@@ -45,6 +48,9 @@ impl JobConcern {
     }
 
     fn applies_to(self, job: &Job) -> bool {
+        if self == Self::Inheritance {
+            return job.spec.checkpoint.inherits.is_some();
+        }
         let Some(attempt) = &job.attempt else {
             return self == Self::LongWait && may_notify_of_wait(job);
         };
@@ -77,7 +83,7 @@ impl JobConcern {
                 let is_below_max = |group: &GroupSpec| attempt.size() < group.max_workers as usize;
                 job.is_borrowing() && job.sole_gang().is_some_and(is_below_max)
             }
-            Self::LongWait => false,
+            Self::LongWait | Self::Inheritance => false,
         }
     }
 }

@@ -366,12 +366,10 @@ impl StoreModel {
                 running.targets = Some(vec![url]);
                 None
             }
-            StoreOperation::Prune { before, keep } => {
+            pruning @ StoreOperation::Prune { .. } => {
                 let Some(targets) = &mut running.targets else {
                     let mut steps = self.bucket.list(job_dir);
-                    steps.retain(|key, _| {
-                        !keep.contains(key) && before.is_none_or(|before| *key < before)
-                    });
+                    steps.retain(|key, _| pruning.deletes(*key));
                     running.targets = Some(steps.into_values().rev().collect());
                     return None;
                 };

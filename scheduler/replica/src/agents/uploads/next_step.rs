@@ -6,6 +6,7 @@ use berth_state::{
 use berth_types::{CheckpointKey, JobId, JobState, NodeId, StoreAccess};
 
 use super::StoreProgress;
+use super::pruning::pruning;
 use crate::leader::Leader;
 use crate::object_store::{StoreOperation, may_use_store};
 
@@ -51,14 +52,14 @@ impl Leader<'_> {
             return NextStep::Ask(StoreOperation::List { limit });
         }
         if store.ended.is_some() && store.pending_uploads().next().is_none() {
-            return NextStep::Ask(pruning(id, store, None));
+            return NextStep::Ask(pruning(self.state, id, store, None));
         }
         if progress.needs_pruning
             && progress.asked.is_none()
             && let Some(newest) = store.newest
         {
             progress.needs_pruning = false;
-            return NextStep::Ask(pruning(id, store, Some(newest)));
+            return NextStep::Ask(pruning(self.state, id, store, Some(newest)));
         }
         if let Some(upload) = &store.upload {
             return self.continue_upload(upload, access, progress);
@@ -191,13 +192,4 @@ impl Leader<'_> {
         let site = self.config.site_store.as_ref();
         !node.lost && !has_failed && may_use_store(site, &node.spec.admission, access)
     }
-}
-
-fn pruning(job: JobId, store: &JobStore, before: Option<CheckpointKey>) -> StoreOperation {
-    let keep = store
-        .checkpoints
-        .iter()
-        .map(|record| record.key(job))
-        .collect();
-    StoreOperation::Prune { before, keep }
 }

@@ -32,10 +32,7 @@ fn success_waits_for_its_last_checkpoint_without_its_gpus() {
     fixture.change_leader();
     assert!(fixture.cluster.history.is_empty());
 
-    let pruning = StoreOperation::Prune {
-        before: None,
-        keep: vec![key(10)],
-    };
+    let pruning = pruning_of(None, vec![key(10)]);
     assert_eq!(fixture.make_durable(10), pruning);
     let view = fixture.finished();
     assert_eq!(view.state, JobState::Completed);
@@ -142,10 +139,7 @@ fn upload_after_a_cancellation_keeps_what_a_requeue_inherits() {
         "{error:?}"
     );
 
-    let pruning = StoreOperation::Prune {
-        before: None,
-        keep: vec![key(20), key(10)],
-    };
+    let pruning = pruning_of(None, vec![key(20), key(10)]);
     assert_eq!(fixture.make_durable(20), pruning);
     fixture.cluster.submit(requeued);
     fixture.advance(1);
@@ -164,12 +158,6 @@ fn last_upload_is_given_up_after_an_hour_of_failure() {
     fixture.cluster.restart_from(&state, 3);
     assert_eq!(fixture.event_count(NOT_DURABLE_EVENT), 2);
     assert!(fixture.cluster.state().nodes_with_uploads().is_empty());
-    assert_eq!(
-        fixture.answer(Err(outage())),
-        StoreOperation::Prune {
-            before: None,
-            keep: Vec::new()
-        }
-    );
+    assert_eq!(fixture.answer(Err(outage())), pruning_of(None, Vec::new()));
     assert!(fixture.cluster.state().job_stores.is_empty());
 }

@@ -15,7 +15,7 @@ impl StoreFixture {
         fixture
     }
 
-    fn last_launch(&mut self) -> LaunchTask {
+    pub(super) fn last_launch(&mut self) -> LaunchTask {
         self.advance(2);
         self.take_launches().pop().unwrap()
     }
@@ -25,7 +25,7 @@ impl StoreFixture {
     }
 
     /// Restores a backup, after the job's tasks have vanished.
-    fn restore(&mut self, mut backup: State) {
+    pub(super) fn restore(&mut self, mut backup: State) {
         backup.restore(RESTORE_ID_GAP);
         self.cluster
             .restart_from(&backup, backup.masters.len() as u64);
@@ -55,10 +55,7 @@ fn restart_finds_shards_on_their_nodes_and_older_steps_in_the_store() {
     );
 
     // The new attempt may still fall back to step 10.
-    let pruning = StoreOperation::Prune {
-        before: Some(key(20)),
-        keep: vec![key(20), key(10)],
-    };
+    let pruning = pruning_of(Some(key(20)), vec![key(20), key(10)]);
     assert_eq!(fixture.make_durable(20), pruning);
 
     // The launch did not name the store's copy, so its node knows nothing against that.

@@ -80,10 +80,7 @@ fn slow_store_skips_checkpoints_and_prunes_behind_the_newest() {
     }
     for step in [10, 30] {
         assert_eq!(fixture.cluster.state().nodes_with_uploads().len(), 2);
-        let pruning = StoreOperation::Prune {
-            before: Some(key(step)),
-            keep: vec![key(step)],
-        };
+        let pruning = pruning_of(Some(key(step)), vec![key(step)]);
         assert_eq!(fixture.make_durable(step), pruning);
         assert_eq!(steps(&fixture.store().checkpoints), [step]);
     }

@@ -5,7 +5,9 @@
 //! of older ones are rejected.
 
 use berth_types::cause::DamageScope;
-use berth_types::{AttemptEnd, CheckpointKey, CheckpointRecord, Epoch, JobId, JobProgress};
+use berth_types::{
+    AttemptEnd, AttemptPhase, CheckpointKey, CheckpointRecord, Epoch, JobId, JobProgress,
+};
 
 use super::completion::EXIT_REQUEUE;
 use crate::apply::transition::{Transition, truncate_reason};
@@ -49,8 +51,12 @@ impl Transition<'_> {
             self.state.checkpoint_shards.remove(&key);
             self.state.checkpoint_copies.remove(&key);
         }
+        let has_store = self.state.job_stores.contains_key(&id);
         if let Some(job) = self.state.job_mut(id) {
-            insert_checkpoint(job, record);
+            let mut dropped = insert_checkpoint(job, record);
+            // Without a store, only these would outlive the job's nodes.
+            dropped.retain(|old| !has_store && is_inherited_durable(old));
+            job.checkpoints.append(&mut dropped);
         }
         self.prune_checkpoint_copies(id);
         let text = format!("saved a checkpoint at step {}", record.step);
@@ -105,7 +111,7 @@ impl Transition<'_> {
         let mut known = self.state.known_checkpoints(job);
         let spares_store = self.state.job_stores.contains_key(&id)
             && (DamageScope::from_reason(reason) == DamageScope::Nodes
-                || self.has_keyless_node(job));
+                || (epoch.0 > 0 && self.has_keyless_node(job)));
         if spares_store {
             known.retain(|record| !record.is_durable());
         }
@@ -153,7 +159,41 @@ impl Transition<'_> {
         if falls_back && spares_store {
             self.restart_from_store(key);
         }
+        self.fail_if_from_lost(key, &reason);
         Ok(())
+    }
+
+    /// Fails a job with `checkpoint.from` that a rejection has left with nothing to resume from.
+    fn fail_if_from_lost(&mut self, rejected: CheckpointKey, damage: &str) {
+        let id = rejected.job;
+        let Some(job) = self.state.job(id) else {
+            return;
+        };
+        // What an attempt has saved after a start from scratch does not count.
+        let is_afresh = job
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.resumed_step.is_none());
+        if job.spec.checkpoint.from.is_empty()
+            || job.is_orphaned()
+            || rejected.epoch >= job.epoch
+            || reachable_checkpoints(self.state, job)
+                .any(|record| !is_afresh || record.epoch < job.epoch)
+        {
+            return;
+        }
+        let reason = truncate_reason(&format!("{}: {damage}", AttemptEnd::FROM_LOST));
+        let end = AttemptEnd::NotStarted {
+            reason: reason.clone(),
+        };
+        match job.attempt_phase() {
+            None => self.finish_job(id, end.outcome(), reason),
+            Some(AttemptPhase::Stopping(AttemptEnd::Cancelled)) => {}
+            Some(_) => {
+                self.stop_tasks(id, end);
+                self.advance_attempt(id);
+            }
+        }
     }
 
     /// Records that an attempt's program ignored its checkpoint, and began at step 0.
@@ -225,16 +265,21 @@ pub(super) fn kept_count(job: &Job) -> usize {
     keep.clamp(1, MAX_CHECKPOINTS)
 }
 
-/// Inserts or replaces a checkpoint, newest first, and drops those beyond `checkpoint.keep`.
-fn insert_checkpoint(job: &mut Job, record: &CheckpointRecord) {
+/// Inserts or replaces a checkpoint, newest first, and removes and returns those beyond `checkpoint.keep`.
+fn insert_checkpoint(job: &mut Job, record: &CheckpointRecord) -> Vec<CheckpointRecord> {
     let keep = kept_count(job);
     let sort_key = |checkpoint: &CheckpointRecord| (checkpoint.epoch, checkpoint.step);
     let registered = &mut job.checkpoints;
     registered.retain(|other| sort_key(other) != sort_key(record));
     let index = registered.partition_point(|other| sort_key(other) > sort_key(record));
     registered.insert(index, record.clone());
-    registered.truncate(keep);
+    let dropped = registered.split_off(keep.min(registered.len()));
     registered.shrink_to_fit();
+    dropped
+}
+
+pub(super) fn is_inherited_durable(record: &CheckpointRecord) -> bool {
+    record.epoch == Epoch(0) && record.is_durable()
 }
 
 /// Clears and returns the step that the newest attempt resumed from, even if it has ended.
@@ -266,6 +311,9 @@ fn useless_checkpoint<'a>(state: &'a State, job: &'a Job) -> Option<&'a Checkpoi
     }
     // A job's only checkpoint holds all its work, so it is kept unless it is empty.
     let older = candidates.next()?;
+    if record.epoch.0 > 0 && is_inherited_durable(older) {
+        return None;
+    }
     let failed_starts = job.past.iter().rev().take_while(|past| {
         past.resumed_step == Some(step) && matches!(past.end, AttemptEnd::Failed { .. })
     });
@@ -275,7 +323,10 @@ fn useless_checkpoint<'a>(state: &'a State, job: &'a Job) -> Option<&'a Checkpoi
 
 /// Refuses a malformed record, or one of a superseded attempt.
 pub(super) fn check_checkpoint(job: &Job, record: &CheckpointRecord) -> Result<(), Rejection> {
-    if record.epoch != job.epoch {
+    // A requeue, or the next job's `from`, would take what a start from scratch saves as it is stopped.
+    let is_void =
+        matches!(job.attempt_phase(), Some(AttemptPhase::Stopping(end)) if end.is_from_lost());
+    if record.epoch != job.epoch || is_void {
         let epoch = record.epoch;
         return Err(Rejection::StaleEpoch { job: job.id, epoch });
     }

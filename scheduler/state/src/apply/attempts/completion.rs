@@ -9,7 +9,7 @@
 //! - Failed or hung otherwise: restarts, the first time at once and then after a doubling back-off. Only this case is
 //!   charged to `max_restarts`, beyond which the job has failed.
 //! - A node could not start it: requeued after a short growing pause, at most [`MAX_START_FAULTS`] times in a row
-//!   unless it has checkpoints. An outage of a dataset's store does not count.
+//!   unless it has checkpoints. An outage of a dataset's store does not count. The loss of `checkpoint.from` is final.
 //! - A node was lost, or a GPU failed: requeued at once, all together at most [`MAX_NODE_FAULTS`] times.
 //! - Evicted: requeued at once.
 //!
@@ -319,7 +319,7 @@ impl Transition<'_> {
         if is_replica_failure(job, end) {
             return Some(retry(services::next_backoff_ms(job), reason));
         }
-        if has_used_only_run(job, end) {
+        if has_used_only_run(job, end) || end.is_from_lost() {
             return Some(NextAction::Finish(end.outcome(), reason));
         }
         Some(match end {
@@ -402,7 +402,7 @@ impl Transition<'_> {
 pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
         _ if is_replica_failure(job, end) => true,
-        _ if has_used_only_run(job, end) => false,
+        _ if has_used_only_run(job, end) || end.is_from_lost() => false,
         AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
             if job.has_failed_warm() || job.is_resume_unproven() =>
         {

@@ -8,7 +8,7 @@ use berth_types::{
     StoreUrl,
 };
 
-use super::checkpoints::{checkpoint_error, kept_count};
+use super::checkpoints::{checkpoint_error, is_inherited_durable, kept_count};
 use super::completion::has_succeeded;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
@@ -95,7 +95,7 @@ impl Transition<'_> {
         }
         // Local checkpoints may push these out of the job's list before any of them is durable.
         let mut inherited = job.checkpoints.clone();
-        inherited.retain(|record| record.epoch.0 == 0 && record.is_durable());
+        inherited.retain(is_inherited_durable);
         let store = JobStore {
             checkpoints: inherited,
             ..JobStore::new(url.clone())
@@ -132,6 +132,14 @@ impl Transition<'_> {
         let open = store.upload.as_ref().map(|upload| upload.checkpoint);
         if open != Some(record.key(id)) || !is_valid_durable(record) {
             return Err(refused(id, "it is not the open upload"));
+        }
+        // The epochs after that of an attempt from before a restore are the original cluster's.
+        let floor = store.listed_floor;
+        if store
+            .first_commit
+            .is_none_or(|first| first.epoch.0 <= floor && first.epoch != record.epoch)
+        {
+            store.first_commit = Some(record.key(id));
         }
         store.checkpoints.insert(0, record.clone());
         store.on_success(id);
@@ -186,6 +194,7 @@ impl Transition<'_> {
             .is_some_and(|job| !self.state.skips_listing(job));
         let store = self.require_store(id)?;
         store.listed_floor = floor;
+        store.first_commit = None;
         store.checkpoints.retain(|record| record.epoch.0 == 0);
         store.checkpoints = [listed, store.checkpoints.as_slice()].concat();
         store.on_success(id);
