@@ -23,7 +23,7 @@ from .formats import Incomplete
 from .ownership import Ownership
 from .pattern import Found, Pattern, Stamp
 from .peers import CALL_SECONDS, Json, Peer, Roster
-from .shards import BRIEF_LINGER_SECONDS, LINGER_SECONDS, NodeFiles, Version, family, is_per_rank
+from .shards import BRIEF_LINGER_SECONDS, JOIN_SECONDS, LINGER_SECONDS, NodeFiles, Version, family, is_per_rank, is_stopping
 from .task import SAVE_SECONDS
 
 #: For so long the first file with a rank in its name waits for those of other ranks. Later saves are compared with the first.
@@ -32,6 +32,8 @@ FIRST_SAVE_SECONDS = 15.0
 SETTLED_NS = 500_000_000
 #: `torch.distributed.checkpoint` and DeepSpeed write their marker once all ranks have written these.
 _COLLECTIVE = (".distcp", "_optim_states.pt", "_model_states.pt")
+#: Transformers and Accelerate load a checkpoint without these.
+_OPTIONAL = ("rng_state_#.pth", "random_states_#.pkl")
 MAX_CALLS = 256
 MAX_KINDS = 1024
 
@@ -61,7 +63,9 @@ class _Listing:
     files: dict[str, _File]
     answers: dict[int, Json] = field(default_factory=dict)
     silent: list[Peer] = field(default_factory=list)
-    #: The command has ended well on all nodes.
+    #: So many nodes could not be asked, since they had not announced themselves.
+    absent: int = 0
+    #: The command has ended well on all nodes that answer.
     is_final: bool = False
 
     def names_on(self, node: int) -> list[str]:
@@ -81,7 +85,12 @@ class Gatherer:
         self._listing = _Listing({})
         self._registered: dict[str, _File] = {}
         self._holders: list[Peer] = []
-        self._others_run = self._has_warned = False
+        self._registered_kinds: set[str] = set()
+        self._started_at = time.monotonic()
+        # When another node was last seen to run, or was waited for.
+        self._awaited_at = 0.0
+        self._listed_at = 0.0
+        self._has_warned = False
 
     def _shares_directory(self, journal: str) -> bool:
         """Exactly the tasks that share the files share the journals."""
@@ -108,8 +117,11 @@ class Gatherer:
 
     def may_complete(self, ended_at: float, ended_well: bool) -> bool:
         """True if it is worth waiting for other nodes, though the command here has ended."""
-        is_patient = ended_well and self._others_run
-        return self.is_needed and time.monotonic() - ended_at < (LINGER_SECONDS if is_patient else BRIEF_LINGER_SECONDS)
+        waited = time.monotonic() - ended_at
+        # Relative to the last listing and not to now, since looks at a slow disk are seconds apart.
+        is_awaited = ended_at < self._listed_at < self._awaited_at + BRIEF_LINGER_SECONDS
+        is_patient = is_awaited and (ended_well or is_stopping())
+        return self.is_needed and waited < (LINGER_SECONDS if is_patient else BRIEF_LINGER_SECONDS)
 
     def gather(self, parts: list[Found], processes: int, ended_well: bool | None) -> snapshot.OtherShards:
         """What other nodes add to these parts. Raises `Incomplete`."""
@@ -126,6 +138,9 @@ class Gatherer:
             families.setdefault(family(name), {})[name] = file
             if is_per_rank(name) and len(self._first_seen) < MAX_KINDS:
                 self._first_seen.setdefault(_kind(name), time.monotonic())
+        if listing.absent and time.monotonic() - self._started_at < JOIN_SECONDS:
+            self._awaited_at = time.monotonic()
+            raise Incomplete(self._absence)
         spread = {*self._counts, *map(_kind, remote)}
         # What a restore has left here of other ranks must not stand in for their new files.
         old = {self._files.name(file) for part in parts for file in part.files.keys() - self._files.new_in(part).keys()}
@@ -138,6 +153,8 @@ class Gatherer:
                 self._check_family(key, files)
             if any(file.node for file in files.values()):
                 sizes.setdefault(_kind(min(files)), []).append(len(files))
+        if listing.absent:
+            self._check_absent(spread)
         counts = dict(list(self._counts.items())[-MAX_KINDS:])
         counts.update((kind, {self._size: min(lengths)}) for kind, lengths in sizes.items())
         times = {name: file.version.modified_ns for name, file in remote.items()}
@@ -159,9 +176,13 @@ class Gatherer:
                 listing.files[own.name(file)] = _File(0, own.name(part.path), own.version(file, stamp))
         names = [own.name(part.path) for part in parts if not part.is_file or is_per_rank(own.name(part.path))]
         request = {"type": "list", "parts": names, "files": list(listing.files)}
+        # Counted first: a node that announces itself during the calls has not been asked.
+        listing.absent = self.roster.absent if names else 0
         peers, asked_ns = self.roster.writers if names else [], time.time_ns()
         answers = _call(peers, lambda _: request)
-        self._others_run = any(answer and answer.get("runs") for answer in answers)
+        self._listed_at = time.monotonic()
+        if any(answer and answer.get("runs") for answer in answers):
+            self._awaited_at = self._listed_at
         for peer, answer in zip(peers, answers):
             if answer is None:
                 # An elastic launcher may have gone on without it.
@@ -184,12 +205,20 @@ class Gatherer:
             written_ns = 0 if self._is_registered(name) else file.written_ns - int(snapshot.TICK_SECONDS * 1e9)
             files[self._pattern.base / name] = Stamp(written_ns, file.version.size)
         if theirs or self._files.new_in(part):
-            hint = self._absence if self.roster.absent else "no node that answers has the rest"
+            hint = self._absence if self._listing.absent else "no node that answers has the rest"
             formats.check_shards(Found(part.path, files), 1 if self._pattern.complete else self._processes, hint)
 
     @property
     def _absence(self) -> str:
-        return f"{self.roster.absent} of the other nodes have not reached UDP port {os.environ['MASTER_PORT']} of rank 0, or accept no TCP"
+        return f"{self._listing.absent} of the other nodes have not reached UDP port {os.environ['MASTER_PORT']} of rank 0, or accept no TCP"
+
+    def _check_absent(self, spread: set[str]) -> None:
+        """Rank 0 may be the only writer behind a firewall, but not if other nodes have written files of the kinds `spread`."""
+        if any(not kind.endswith((*_OPTIONAL, ".distcp")) for kind in spread):
+            raise Incomplete(self._absence)
+        if not self._has_warned:
+            self._has_warned = True
+            snapshot.say(f"checkpoint.watch: {self._absence}, so files on their disks are in no checkpoint")
 
     def _check_family(self, key: str, files: dict[str, _File]) -> None:
         name = min(files)
@@ -199,9 +228,13 @@ class Gatherer:
         if expected is None and is_per_rank(name):
             self._await_first_save(key, files)
         # `.metadata` vouches for its shards, which `async_save` writes at any step.
-        if name.endswith(".distcp") or self._listing.is_final:
+        if name.endswith(".distcp") or not any(file.node for file in files.values()):
             return
-        if any(file.node for file in files.values()) and not _are_of_one_save(list(files.values())):
+        if self._listing.is_final:
+            known = files.keys() & self._registered.keys()
+            if 0 < sum(map(self._is_registered, known)) < len(known):
+                raise Incomplete(f"only some ranks have written their files {key} again")
+        elif not _are_of_one_save(list(files.values())):
             raise Incomplete(f"the files {key} of different ranks may be of different saves; put the step into their names")
 
     def _await_first_save(self, key: str, files: dict[str, _File]) -> None:
@@ -209,9 +242,13 @@ class Gatherer:
         listing, nodes = self._listing, [file.node for file in files.values()]
         if key.endswith(".distcp") and not self._pattern.complete:
             return
+        kind = _kind(min(files))
+        # Only this node wrote them last time, so the loss of another does not matter.
+        if kind in self._registered_kinds and kind not in self._counts and not any(nodes) and listing.silent:
+            return
         if listing.silent:
             raise Incomplete(f"{listing.silent[0]} may have some of the files {key}, and does not answer")
-        if not self.roster.absent:
+        if not listing.absent:
             is_even = all(nodes.count(node) >= nodes.count(0) for node in listing.answers)
             if key.endswith(_COLLECTIVE) or is_even and len(files) >= self._processes:
                 return
@@ -220,11 +257,10 @@ class Gatherer:
                 return
         if any(answer["failed"] for answer in listing.answers.values()):
             raise Incomplete(f"a program has failed that may have had to write one of the files {key}")
-        if not listing.is_final and time.monotonic() - self._first_seen.get(_kind(min(files)), 0) < FIRST_SAVE_SECONDS:
+        may_write = not listing.is_final or listing.absent and not is_stopping()
+        if may_write and time.monotonic() - self._first_seen.get(kind, 0) < FIRST_SAVE_SECONDS:
+            self._awaited_at = time.monotonic()
             raise Incomplete(f"other ranks may yet write their files {key}")
-        if self.roster.absent and not self._has_warned:
-            self._has_warned = True
-            snapshot.say(f"checkpoint.watch: {self._absence}, so files on their disks are in no checkpoint")
 
     def copy(self, step: int, others: snapshot.OtherShards, copy_own: Callable[[], Saved]) -> Saved:
         """All nodes copy what `gather` has found, at the same time. If one fails, no copy stays."""
@@ -245,6 +281,7 @@ class Gatherer:
                 shutil.rmtree(saved.path, ignore_errors=True)
             raise
         self._counts, self._registered, saved.shards = others.counts, listing.files, 1 + len(peers)
+        self._registered_kinds = set(map(_kind, listing.files))
         return saved
 
     def report(self, saved: Saved) -> None:

@@ -26,6 +26,8 @@ Json = dict[str, Any]
 CALL_SECONDS = 5.0
 MAX_LINE_BYTES = 64 << 20
 MAX_DATAGRAM_BYTES = 2048
+#: What a lost connection or a message of another program can raise.
+_BAD_MESSAGE = (OSError, ValueError, LookupError, TypeError, OverflowError, RecursionError)
 
 
 def _attempt() -> str:
@@ -83,7 +85,7 @@ class Peer:
                 connection.settimeout(seconds)
                 _send(connection, {**request, "key": self.key})
                 return _receive(connection)
-        except (OSError, ValueError, TypeError):
+        except _BAD_MESSAGE:
             self._retry_at = time.monotonic() + CALL_SECONDS
             return None
 
@@ -113,7 +115,7 @@ class Roster:
             # Signals have to stay pending for the supervisor's main thread.
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             while True:
-                with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+                with contextlib.suppress(*_BAD_MESSAGE):
                     self._admit(json.loads(inbox.recv(MAX_DATAGRAM_BYTES)))
 
         threading.Thread(target=serve, daemon=True).start()
@@ -135,7 +137,7 @@ class Roster:
             peer.may_have_files = False
         elif peer.key == said["key"]:
             # It asks whether rank 0 is still there. It may be busy, which must not count as a failure.
-            replace(peer).call({"type": "welcome"}, seconds=0.01)
+            replace(peer, _retry_at=0.0).call({"type": "welcome"}, seconds=0.01)
 
 
 class Listener:
@@ -158,8 +160,9 @@ class Listener:
     def answer(self, handle: Callable[[Json], Json], seconds: float) -> None:
         """Answers one call, if it comes within `seconds`."""
         self._socket.settimeout(seconds)
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError), self._socket.accept()[0] as connection:
-            connection.settimeout(CALL_SECONDS)
+        with contextlib.suppress(*_BAD_MESSAGE), self._socket.accept()[0] as connection:
+            # A stray connection that says nothing must not outlast a call that waits behind it.
+            connection.settimeout(CALL_SECONDS / 2)
             request = _receive(connection)
             if secrets.compare_digest(request["key"], self._key):
                 _send(connection, handle(request))

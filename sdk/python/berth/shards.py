@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import shutil
@@ -23,8 +22,10 @@ from .task import ACK_SECONDS
 
 #: For so long after its command has ended, a supervisor waits for the other nodes to finish the last checkpoint.
 LINGER_SECONDS = 60.0
-#: The same after a failure, which the agent has to hear of soon, and if rank 0 has never called.
+#: The same after a failure, which the agent has to hear of soon.
 BRIEF_LINGER_SECONDS = 1.0
+#: For so long after its start, a supervisor takes one that it has not heard of for late, and then for unreachable.
+JOIN_SECONDS = 15.0
 
 _RANK = re.compile(
     r"((?<![a-z])(?:rank|shard|part|worker|node|gpu|proc|process|stage|[tpmd]p)[-_=]?)\d+|\d+(?=-of-\d|_\d+\.distcp)", re.IGNORECASE
@@ -42,6 +43,11 @@ def is_per_rank(name: str) -> bool:
     """True if this path of the first node suggests that other ranks write one like it."""
     last = _LAST_NUMBER.search(name)
     return bool(_RANK.search(name) or last and int(last[2]) == 0)
+
+
+def is_stopping() -> bool:
+    """True once the agent has told the task to end. The job's grace then bounds all waiting."""
+    return signal.SIGTERM in signal.sigpending()
 
 
 class Version(NamedTuple):
@@ -109,7 +115,7 @@ class ShardWriter:
         self._listener = Listener(ownership.journal.file.name if ownership else "")
         self._is_welcome = self._is_dismissed = False
         self._ended_well: bool | None = None
-        self._leave_at = self._heard_at = math.inf
+        self._started_at = self._lingers_since = self._heard_at = time.monotonic()
         self._listed: dict[str, Found] = {}
         self._copied: Saved | None = None
         self._reported: list[Saved] = []
@@ -117,19 +123,16 @@ class ShardWriter:
     def serve(self, report: Callable[[Saved], None], ended_well: Callable[[], bool | None]) -> None:
         """Until rank 0 needs nothing more. `ended_well` gives none while the command runs."""
         try:
-            while not self._is_dismissed and time.monotonic() < self._leave_at:
+            while not self._is_dismissed:
                 began, ended = time.monotonic(), ended_well()
                 self._files.look(self._pattern.find())
                 if ended is not None and self._ended_well is None:
-                    self._ended_well, self._heard_at = ended, began
-                    if self._is_welcome and not self._files.written:
-                        # After a failure, rank 0 must not conclude that this node had nothing to write.
-                        self._listener.announce(leaves=ended)
-                        break
-                    is_patient = self._is_welcome and (ended or signal.SIGTERM in signal.sigpending())
-                    self._leave_at = began + (LINGER_SECONDS if is_patient else BRIEF_LINGER_SECONDS)
-                # Waiting for a rank 0 that is lost would hold up the next attempt.
-                if ended is not None and began - self._heard_at > CALL_SECONDS:
+                    self._ended_well, self._heard_at, self._lingers_since = ended, began, began
+                if ended is not None and self._is_welcome and not self._files.written:
+                    # After a failure, rank 0 must not conclude that this node had nothing to write.
+                    self._listener.announce(leaves=ended)
+                    break
+                if ended is not None and began > self._leave_at():
                     break
                 if not self._is_welcome or ended is not None and began - self._heard_at > BRIEF_LINGER_SECONDS:
                     self._listener.announce()
@@ -141,6 +144,16 @@ class ShardWriter:
         if self._reported:
             self._reported[-1].wait(ACK_SECONDS)
             self._drop_refused()
+
+    def _leave_at(self) -> float:
+        """Until when it waits for rank 0 once the command has ended."""
+        soon = self._lingers_since + BRIEF_LINGER_SECONDS
+        if self._is_welcome and (self._ended_well or is_stopping()):
+            # Waiting for a rank 0 that is lost would hold up the next attempt.
+            return min(self._lingers_since + LINGER_SECONDS, self._heard_at + CALL_SECONDS)
+        if self._ended_well and any(not found.is_file or "#" in family(self._files.name(found.path)) for found in self._files.written):
+            return max(soon, self._started_at + JOIN_SECONDS)
+        return soon
 
     def _handle(self, request: Json, report: Callable[[Saved], None]) -> Json:
         self._is_welcome = True
@@ -215,7 +228,7 @@ class ShardWriter:
             for part in parts:
                 self._ownership.seal(part)
         # The copies of other nodes may take longer.
-        self._leave_at = max(self._leave_at, time.monotonic() + (LINGER_SECONDS if self._ended_well else BRIEF_LINGER_SECONDS))
+        self._lingers_since = time.monotonic()
 
     def _release_copy(self, request: Json) -> Saved:
         saved = self._copied

@@ -77,6 +77,9 @@ class Node:
         if self.process.poll() is None:
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.__exit__(None, None, None)
+        # The agent of a supervisor that never started still waits for it.
+        with socket.socket(socket.AF_UNIX) as last:
+            last.connect_ex(str(self._agent.path))
         self._thread.join(DEADLINE)
 
 
@@ -94,13 +97,13 @@ class NodesTest(unittest.TestCase):
         self.nodes: list[Node] = []
         self.union: Path | None = None
 
-    def launch(self, watch: str, disks: str, work: str, command: list[str], **more: str) -> list[Node]:
-        """Starts the next attempt, from the last checkpoint. Each letter of `disks` is a node."""
+    def launch(self, watch: str, disks: str, work: str, command: list[str], late: int | None = None, **more: str) -> list[Node]:
+        """Starts the next attempt, from the last checkpoint. Each letter of `disks` is a node. Node `late` waits for SIGCONT."""
         for node in self.nodes:
             node.kill()
         self.nodes, self.attempt = [], self.attempt + 1
         with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+            self.port = free.getsockname()[1]
         for rank, disk in enumerate(disks):
             task_dir, work_dir = self.root / f"{disk}/7/{self.attempt}/{rank}", self.root / work.format(disk)
             task_dir.mkdir(parents=True)
@@ -109,7 +112,7 @@ class NodesTest(unittest.TestCase):
                 **dict.fromkeys(("RANK", "NODE_RANK"), str(rank)),
                 **dict.fromkeys(("WORLD_SIZE", "GROUP_WORLD_SIZE", "BERTH_TASKS"), str(len(disks))),
                 **dict.fromkeys(("MASTER_ADDR", "BERTH_ADDRESS", "BERTH_HOSTS"), "127.0.0.1"),
-                "MASTER_PORT": str(port),
+                "MASTER_PORT": str(self.port),
                 "LOCAL_RANK": "0",
                 "PATH": os.environ["PATH"],
                 "PYTHONPATH": str(PACKAGE),
@@ -123,6 +126,8 @@ class NodesTest(unittest.TestCase):
             }
             self.nodes.append(Node(task_dir, work_dir, command, {**environ, **more}))
             self.addCleanup(self.nodes[-1].kill)
+            if rank == late:
+                self.nodes[-1].process.send_signal(signal.SIGSTOP)
         return self.nodes
 
     def start(self, watch: str, disks: str = "ab", work: str = "{}/7/upload", **more: str) -> list[Node]:
