@@ -10,6 +10,7 @@ use berth_types::job_inputs::hex;
 use berth_types::object_store::StoreUrl;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use rustix::fs::{Advice, fadvise};
 use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 
@@ -159,6 +160,9 @@ impl LocalFile {
         let is_last = self.offset + data.len() as u64 == self.spec.bytes;
         if is_last && mode == TransferMode::DownloadAndSync {
             self.file.sync_all().map_err(failed)?;
+        } else if mode == TransferMode::DownloadAndSync {
+            // Starts the write-back without waiting, so that the disk works while the next parts arrive.
+            let _ = fadvise(&self.file, self.offset, None, Advice::DontNeed);
         }
         self.advance(data)
             .map_err(|problem| StoreError::at(&self.spec.url, StoreErrorKind::Damaged, problem))
