@@ -16,6 +16,7 @@ use crate::backend::{
     Backend, ListPage, ListQuery, ListScope, ObjectInfo, ObjectSlice, UnfinishedUpload, UploadId,
     UploadPart, WriteMode, last_segment, unix_ms,
 };
+use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::runtime::{ScopedTask, random};
 
@@ -72,19 +73,17 @@ impl Backend for DirectoryBackend {
 
     async fn read(&self, url: &StoreUrl, range: Range<u64>, _etag: &str) -> Result<ObjectSlice> {
         let object = url.clone();
-        // Allocated here, because each of the many blocking threads would keep freed parts in its own heap.
-        let mut data = vec![0; (range.end - range.start) as usize];
         access(url, StoreErrorKind::NotFound, move |path| {
             let file = File::open(path)?;
             let metadata = file.metadata()?;
             if metadata.is_dir() {
                 return Err(ErrorKind::IsADirectory.into());
             }
-            data.truncate(metadata.len().saturating_sub(range.start) as usize);
-            file.read_exact_at(&mut data, range.start)?;
+            let end = range.end.min(metadata.len());
+            let start = range.start.min(end);
             Ok(ObjectSlice {
                 info: object_info(object, &metadata)?,
-                data: data.into(),
+                data: buffer::read_part(&file, start, end - start)?,
             })
         })
         .await

@@ -18,6 +18,7 @@
 //! Start reading at [`Store`].
 
 mod backend;
+mod buffer;
 mod checkpoint;
 mod directory;
 mod error;

@@ -7,6 +7,7 @@ use berth_types::object_store::StoreUrl;
 use bytes::{Buf, Bytes};
 
 use crate::backend::{ObjectInfo, PART_BYTES};
+use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::multipart::{MAX_PARTS, MultipartUpload};
 use crate::runtime::MemoryBudget;
@@ -147,7 +148,7 @@ impl Write for ObjectWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         if self.buffer.len() == PART_BYTES as usize && !data.is_empty() {
             self.upload = Some(self.send_part()?);
-            self.buffer.reserve_exact(PART_BYTES as usize);
+            self.buffer = buffer::allocate(PART_BYTES as usize);
         }
         let count = data.len().min(PART_BYTES as usize - self.buffer.len());
         self.buffer.extend_from_slice(&data[..count]);

@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 
 use crate::backend::{PART_BYTES, WriteMode};
+use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::multipart::{MultipartUpload, part_bytes};
 use crate::runtime::{MemoryBudget, ScopedTask, TRANSFER_BUDGET_BYTES, internal_error};
@@ -141,17 +142,16 @@ struct LocalFile {
 }
 
 impl LocalFile {
-    fn read_next(&mut self, buffer: &mut [u8]) -> Result<()> {
+    fn read_next(&mut self, bytes: u64) -> Result<Bytes> {
         let failed = |error| local_error(&self.spec, error);
         let found = self.file.metadata().map_err(failed)?.len();
         if found != self.spec.bytes {
             return Err(local_error(&self.spec, wrong_size(&self.spec, found)));
         }
-        self.file
-            .read_exact_at(buffer, self.offset)
-            .map_err(failed)?;
-        self.advance(buffer)
-            .map_err(|problem| local_error(&self.spec, problem))
+        let data = buffer::read_part(&self.file, self.offset, bytes).map_err(failed)?;
+        self.advance(&data)
+            .map_err(|problem| local_error(&self.spec, problem))?;
+        Ok(data)
     }
 
     fn write_next(&mut self, data: &[u8], mode: TransferMode) -> Result<()> {
@@ -205,12 +205,10 @@ async fn upload_file(store: Store, budget: MemoryBudget, mut file: LocalFile) ->
     loop {
         let length = part_bytes(bytes).min(bytes - file.offset);
         let permit = budget.reserve(length).await?;
-        // Allocated here, because each of the many blocking threads would keep freed parts in its own heap.
-        let mut buffer = vec![0; length as usize];
         let data;
         (file, data) = ScopedTask::blocking(move || {
-            file.read_next(&mut buffer)?;
-            Ok((file, Bytes::from(buffer)))
+            let data = file.read_next(length)?;
+            Ok((file, data))
         })
         .await?;
         let Some(mut upload) = multipart else {

@@ -33,6 +33,7 @@ use super::endpoint::{BucketEndpoint, check_address};
 use super::errors::{ENDPOINT_HINT, ErrorResponse, find_cause, next_cause};
 use super::listings::parse_xml;
 use crate::backend::PART_BYTES;
+use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,7 +116,7 @@ impl HttpTransport {
             self.send(request, &progress).await?
         };
         let (head, mut body) = response.into_parts();
-        let mut data = Vec::with_capacity(body.size_hint().lower().min(PART_BYTES) as usize);
+        let mut data = buffer::allocate(body.size_hint().lower().min(PART_BYTES) as usize);
         while let Some(frame) = body.frame().await {
             progress.notify_one();
             let chunk = frame
