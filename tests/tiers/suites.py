@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CHANGE_WINDOW_S = 3 * 3600
 TIME_BUDGET_S = 45 * 60
 #: What each suite adds to a run of CI, in multiples of a first `make test`. That of `system` includes the lints.
-RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "storage": 0.2, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
+RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "storage": 0.4, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
 
 
 def module(name: str) -> str:
@@ -83,7 +83,11 @@ SUITES = (
     Suite(
         "storage",
         f"({module('seaweed')} | (binary(=system) & {module('object_store')}))",
-        ("node-agent/src/checkpoint/", "object-store/", "proto/types/src/object_store/", "tests/kit/"),
+        (
+            *("node-agent/src/cache/s3/", "node-agent/src/checkpoint/", "node-agent/src/outputs/", "object-store/"),
+            *("proto/types/src/object_store/", "scheduler/replica/src/agents/uploads", "scheduler/src/backups"),
+            *("scheduler/src/object_store", "scheduler/src/restore", "tests/kit/", "tests/restore-runbook"),
+        ),
     ),
     Suite("web-ui", system_module("web_ui"), ("ui/",)),
     Suite("trainer", "package(=berth-train)", ("policy/placement/", "simulations/rl/", "simulations/train/")),

@@ -328,7 +328,7 @@ mod tests {
             .output()
             .unwrap();
         let stderr = String::from_utf8_lossy(&run.stderr);
-        // `berth/watch.py` installs six import hooks: five for progress, and one for gradient compression.
-        assert_eq!(String::from_utf8_lossy(&run.stdout), "own\n6\n", "{stderr}");
+        // `berth/watch.py` installs seven import hooks: six for progress, and one for gradient compression.
+        assert_eq!(String::from_utf8_lossy(&run.stdout), "own\n7\n", "{stderr}");
     }
 }

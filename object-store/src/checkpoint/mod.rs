@@ -27,6 +27,8 @@ use crate::store::Store;
 use crate::transfer::{FileTransfer, TransferMode};
 
 const PARALLEL_MANIFESTS: u32 = 4;
+/// With more files, it is cheaper to flush their whole file system once.
+const MAX_FILE_SYNCS: usize = 1_000;
 
 /// The size of each file of a checkpoint.
 type FileSizes = BTreeMap<StoreUrl, u64>;
@@ -107,7 +109,28 @@ impl Store {
             return Err(StoreError::at(checkpoint, StoreErrorKind::Damaged, problem));
         }
         let files = parse_manifest(checkpoint, &text, StoreErrorKind::Damaged)?.files;
-        self.transfer_checkpoint(TransferMode::DownloadAndSync, checkpoint, &files, create)?;
+        if files.len() <= MAX_FILE_SYNCS {
+            self.transfer_checkpoint(TransferMode::DownloadAndSync, checkpoint, &files, create)?;
+            return Ok(text);
+        }
+        // `syncfs` reports the write errors since its descriptor was opened, so the first file stays open.
+        let mut first = None;
+        self.transfer_checkpoint(TransferMode::Download, checkpoint, &files, &mut |file| {
+            let created = create(file)?;
+            if first.is_none() {
+                first = Some(created.try_clone()?);
+            }
+            Ok(created)
+        })?;
+        if let Some(file) = first
+            && let Err(error) = rustix::fs::syncfs(file)
+        {
+            return Err(StoreError::at(
+                checkpoint,
+                StoreErrorKind::Local,
+                format!("cannot flush the download: {error}"),
+            ));
+        }
         Ok(text)
     }
 

@@ -68,6 +68,8 @@ mod tests {
         assert!(measured.recent_jobs > 0.0);
         cluster.apply_and_run(&cluster.plan_all());
         cluster.report_exit(brief, 0);
+        // A round has a placer only while a job is pending. One without GPUs is no arrival.
+        cluster.submit(job(1, 0)).unwrap();
 
         let mut updates = Vec::new();
         rounds.export_state(&mut updates);

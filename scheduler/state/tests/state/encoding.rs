@@ -145,7 +145,7 @@ fn unknown_commands_and_formats_are_reported() {
         bytes[golden.variant_offset] = VARIANT_COUNT;
         assert!(matches!(
             decode_entry(&bytes),
-            Err(CodecError::UnknownCommand(56))
+            Err(CodecError::UnknownCommand(57))
         ));
         // The first byte is the format version.
         bytes[0] = 3;
