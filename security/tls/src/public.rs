@@ -40,7 +40,7 @@ fn load(chain: &Path, key: &Path) -> Result<TlsAcceptor, String> {
     let unusable =
         |error: rustls::Error| format!("{} and {}: {error}", chain.display(), key.display());
     let mut config = ServerConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(unusable)?
         .with_no_client_auth()
         .with_single_cert(certificates, secret)
