@@ -9,7 +9,7 @@ use std::str::FromStr;
 use anyhow::{Context, ensure};
 use berth_host::service;
 use berth_raft_store::StoreBackend;
-use berth_scheduler::restore::{self, RestoreOptions, RestoreSummary};
+use berth_scheduler::restore::{self, RestoreError, RestoreOptions, RestoreSummary};
 use berth_scheduler::salvage::{SalvageError, salvage};
 use berth_scheduler::{LogFormat, Master, MasterConfig};
 use berth_state::{DEFAULT_ID_BUMP, MAX_ID_BUMP};
@@ -197,6 +197,11 @@ fn restore(args: RestoreArgs) -> ExitCode {
                 eprintln!("warning: {warning}");
             }
             ExitCode::SUCCESS
+        }
+        // A directory that yields no backup is a usage error.
+        Err(error @ RestoreError::Download(_)) if options.backup.is_dir() => {
+            print_error(error);
+            ExitCode::from(EXIT_BAD_CONFIG)
         }
         Err(error) => {
             print_error(error);
