@@ -184,6 +184,11 @@ impl ResponseRedactor {
                 && self.ownership.get(&job) != Some(&true)
             {
                 event.text = format!("job {job}: {REDACTED_TEXT}");
+            } else if event.kind == "node.outputs_not_saved"
+                && let Some(end) = event.text.find(": ")
+            {
+                // The reason may name a file of any user's checkpoint.
+                event.text.truncate(end);
             }
         }
     }
