@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use berth_api::{Request, Response};
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::inheritance::{InheritedCheckpoint, MAX_SOURCES};
 use berth_types::{ApiError, JobSpec, JobView, ValidationError};
 use futures_util::future::join_all;
@@ -62,6 +64,12 @@ pub(super) async fn resolve(
                 return Err(invalid(message, hint));
             }
             inherits.checkpoints.extend(checkpoints.take(max_per_job));
+        }
+    }
+    // Older masters would drop it from their state, and from the submission's hash.
+    if shared.cluster_version.load(Ordering::Relaxed) < RELEASE_0_5 {
+        for checkpoint in &mut inherits.checkpoints {
+            checkpoint.used_ms = 0;
         }
     }
     spec.checkpoint.inherits = Some(Arc::new(inherits));

@@ -226,6 +226,7 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "from",
     "object_store",
     "site_store",
+    "used_ms",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same
