@@ -203,20 +203,40 @@ fn parse_credentials(text: &str) -> Vec<TaskSecret> {
         setting::SECRET_ACCESS_KEY,
         setting::SESSION_TOKEN,
     ];
-    let mut settings = Vec::new();
+    let mut settings: Vec<TaskSecret> = Vec::new();
     let mut is_default_profile = true;
-    for line in text.lines().map(str::trim) {
+    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
         if line.starts_with('[') {
             is_default_profile = line.starts_with("[default]");
-        } else if is_default_profile && let Some((name, value)) = line.split_once('=') {
+        } else if is_default_profile && let Some((name, value)) = line.split_once(['=', ':']) {
             let name = name
                 .trim_start_matches("export ")
                 .trim()
                 .to_ascii_uppercase();
             if known.contains(&name.as_str()) {
-                settings.push(plain_setting(&name, value.trim().trim_matches(['"', '\''])));
+                // As in a shell, the last one counts.
+                settings.retain(|earlier| earlier.name != name);
+                settings.push(plain_setting(&name, assigned_value(value)));
             }
         }
     }
     settings
+}
+
+/// A value without its quotes, and without a comment after it.
+fn assigned_value(text: &str) -> &str {
+    let mut value = text.trim();
+    for quote in ['"', '\''] {
+        if let Some(rest) = value.strip_prefix(quote)
+            && let Some((inner, _)) = rest.split_once(quote)
+        {
+            return inner;
+        }
+    }
+    for comment in [" #", "\t#", " ;", "\t;"] {
+        if let Some((before, _)) = value.split_once(comment) {
+            value = before;
+        }
+    }
+    value.trim_end()
 }

@@ -338,6 +338,14 @@ fn site_credentials_are_reread_in_either_format() {
     assert_eq!(secret_key(&ini).unwrap(), "b=");
     let shell = "AWS_ACCESS_KEY_ID=c\nexport AWS_SECRET_ACCESS_KEY='d'\n";
     assert_eq!(secret_key(shell).unwrap(), "d");
+    for saved in [
+        "\u{feff}aws_access_key_id = a\r\naws_secret_access_key = e#:=\r\n",
+        "aws_access_key_id: a\naws_secret_access_key: e#:=  # rotated",
+        "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=old\nAWS_SECRET_ACCESS_KEY=\"e#:=\" # new",
+    ] {
+        assert_eq!(secret_key(saved).unwrap(), "e#:=", "{saved}");
+    }
+    assert!(secret_key(&format!("\u{feff}{other}")).is_err());
 }
 
 #[test]

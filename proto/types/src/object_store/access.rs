@@ -145,11 +145,27 @@ impl StoreAccess {
                         secret.name
                     ));
                 };
-                return Ok(text.trim().to_owned());
+                return Ok(bare_value(text));
             }
         }
         Ok(String::new())
     }
+}
+
+/// Drops the quotes of a copied value, and byte order marks, of which a concatenated CA bundle can have several.
+fn bare_value(text: &str) -> String {
+    let text = text.replace('\u{feff}', "");
+    let text = text.trim();
+    for quote in ['"', '\''] {
+        // Empty quotes stay and are refused, since an empty endpoint would mean AWS.
+        if let Some(rest) = text.strip_prefix(quote)
+            && let Some(inner) = rest.strip_suffix(quote)
+            && !inner.is_empty()
+        {
+            return inner.to_owned();
+        }
+    }
+    text.to_owned()
 }
 
 #[cfg(test)]
@@ -179,6 +195,20 @@ mod tests {
         assert_eq!(credentials.access_key_id, "dummy-id");
         assert_eq!(credentials.secret_access_key, "dummy-key");
         assert!(!format!("{access:?} {credentials:?}").contains("dummy"));
+    }
+
+    #[test]
+    fn settings_lose_quotes_and_byte_order_marks() {
+        for (saved, expected) in [
+            ("\u{feff}a\r\n\u{feff}b\r\n", "a\r\nb"),
+            ("\"a\"\n", "a"),
+            ("'a'", "a"),
+            ("a'", "a'"),
+            ("''", "''"),
+        ] {
+            let credentials = access(&[("AWS_CA_BUNDLE", saved)]).credentials();
+            assert_eq!(credentials.expect("anonymous").ca_pem, expected);
+        }
     }
 
     #[test]
