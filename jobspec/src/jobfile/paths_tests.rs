@@ -193,6 +193,8 @@ fn bad_url_is_rejected_even_after_expansion() {
     for (keys, expected) in [
         ("dir = 's3://b/run'", "bucket name"),
         ("dir = 's3a://lab/run'", "Hadoop"),
+        ("dir = 's3:/lab/run'", "s3:// URL"),
+        ("from = 's3//lab/run'", "s3:// URL"),
         ("dir = 's3://id:hunter2@lab/run'", "berth secret set"),
         ("dir = '$OUT/run'\nenv.OUT = 'gs://lab'", "HMAC"),
         (

@@ -70,10 +70,14 @@ pub fn store_dir_error(dir: &str) -> Option<ValidationError> {
     }
 }
 
-/// True if `text` begins with a scheme, such as `gs://`.
+/// True if `text` begins with a scheme, such as `gs://`. A mistyped `s3:/` or `s3//` counts, so that it is refused
+/// and does not become a local directory.
 pub fn has_scheme(text: &str) -> bool {
-    text.split_once("://")
-        .is_some_and(|(scheme, _)| !scheme.contains('/'))
+    text.starts_with("s3:")
+        || text.starts_with("s3//")
+        || text
+            .split_once("://")
+            .is_some_and(|(scheme, _)| !scheme.contains('/'))
 }
 
 impl JobSpec {
