@@ -90,7 +90,7 @@ impl HttpTransport {
     ) -> Result<Response<Incoming>> {
         for _ in 0..2 {
             let response = self.send(request.clone(), progress).await?;
-            if !is_transcoded(&response) {
+            if !is_transcoded(&request, &response) {
                 return Ok(response);
             }
             // Left out of the signature, because Google rewrites it.
@@ -186,14 +186,24 @@ impl HttpService for HttpTransport {
 }
 
 /// A store that changes an object's encoding on the way ignores the range, and seldom knows the length.
-fn is_transcoded(response: &Response<Incoming>) -> bool {
+fn is_transcoded(request: &HttpRequest, response: &Response<Incoming>) -> bool {
     let headers = response.headers();
     let is_gzip = headers
         .get("x-goog-stored-content-encoding")
         .is_some_and(|stored| stored == "gzip");
     let is_decompressed = is_gzip && !headers.contains_key(CONTENT_ENCODING);
     let lacks_length = headers.contains_key(ETAG) && !headers.contains_key(CONTENT_LENGTH);
-    response.status() == StatusCode::OK && (is_decompressed || lacks_length)
+    let length = response.body().size_hint().lower();
+    let exceeds_range =
+        headers.contains_key(ETAG) && range_end(request).is_some_and(|end| length > end);
+    response.status() == StatusCode::OK && (is_decompressed || lacks_length || exceeds_range)
+}
+
+/// The offset after the last byte that `request` asks for.
+fn range_end(request: &HttpRequest) -> Option<u64> {
+    let range = request.headers().get(RANGE)?.to_str().ok()?;
+    let (_, last) = range.split_once('-')?;
+    last.parse::<u64>().ok()?.checked_add(1)
 }
 
 /// Some stores answer 200 if a range covers the whole object. `object_store` accepts only what AWS answers.

@@ -70,6 +70,12 @@ fn gzip_encoded_object_is_read_as_stored_or_refused() {
         "{error}"
     );
 
+    let buffering = MockServer::start(None, |request| match request.header("accept-encoding") {
+        Some(_) => response(206, "content-range: bytes 0-0/3\r\n", b"\x1f"),
+        None => response(200, "", b"decompressed"),
+    });
+    assert_eq!(buffering.store().head(&url()).unwrap().bytes, 3);
+
     let plain = MockServer::start(None, |_| response(200, "", b"one"));
     assert_eq!(plain.store().get(&url(), 3).unwrap(), b"one");
     assert_eq!(plain.count("accept-encoding"), 0);
