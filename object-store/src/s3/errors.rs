@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use berth_types::object_store::StoreUrl;
+use berth_types::object_store::{StoreOwner, StoreUrl};
 use hyper::http::response::Parts;
 
 use super::endpoint::is_plain_name;
@@ -18,10 +18,11 @@ pub(super) struct ErrorResponse {
     code: String,
     /// The bucket's region, if the store names it.
     region: String,
+    owner: StoreOwner,
 }
 
 impl ErrorResponse {
-    pub(super) fn new(head: &Parts, body: &[u8]) -> Self {
+    pub(super) fn new(head: &Parts, body: &[u8], owner: StoreOwner) -> Self {
         let document = parse_xml(body, "Error");
         let text = |name| {
             document
@@ -49,12 +50,22 @@ impl ErrorResponse {
             status,
             code: plain(text("Code")),
             region: plain(region),
+            owner,
         }
     }
 
     /// AWS has no code of its own for a missing checksum.
     pub(super) fn may_want_checksum(&self) -> bool {
         matches!(self.code.as_str(), "InvalidRequest" | "MissingContentMD5")
+    }
+
+    /// A user's secrets do not apply to the site's store, so its errors must not ask for them.
+    fn refused_keys(&self, user_hint: &'static str) -> StoreError {
+        let hint = match self.owner {
+            StoreOwner::User => user_hint,
+            StoreOwner::Site => "an admin must check the site's keys and their permissions",
+        };
+        StoreError::new(StoreErrorKind::Denied, self.to_string().trim_end()).with_hint(hint)
     }
 
     fn classify(&self) -> StoreError {
@@ -70,12 +81,12 @@ impl ErrorResponse {
                 error(Denied).with_hint("synchronise this machine's clock with the store's")
             }
             (_, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired") => {
-                error(Denied).with_hint("renew AWS_SESSION_TOKEN and its keys")
+                self.refused_keys("renew AWS_SESSION_TOKEN and its keys")
             }
             (_, "InvalidAccessKeyId") => {
-                error(Denied).with_hint("check AWS_ACCESS_KEY_ID and the endpoint")
+                self.refused_keys("check AWS_ACCESS_KEY_ID and the endpoint")
             }
-            (_, "SignatureDoesNotMatch") => error(Denied).with_hint("check AWS_SECRET_ACCESS_KEY"),
+            (_, "SignatureDoesNotMatch") => self.refused_keys("check AWS_SECRET_ACCESS_KEY"),
             (_, "InvalidObjectState") => {
                 error(Denied).with_hint("restore the object from its archive")
             }
@@ -87,7 +98,7 @@ impl ErrorResponse {
                 }
                 error.with_hint("set the bucket's region (AWS_REGION)")
             }
-            (401 | 403, _) => error(Denied).with_hint(
+            (401 | 403, _) => self.refused_keys(
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to keys that may do this",
             ),
             (412, _) => error(Changed),
@@ -144,5 +155,6 @@ pub(super) fn failed(action: &str, url: &StoreUrl, error: &(dyn Error + 'static)
 
 pub(super) fn not_s3(action: &str, url: &StoreUrl) -> StoreError {
     let message = format!("cannot {action} {url}: the answer is not that of an S3 store");
-    StoreError::new(StoreErrorKind::Misconfigured, message).with_hint(ENDPOINT_HINT)
+    StoreError::new(StoreErrorKind::Misconfigured, message)
+        .with_hint("check the endpoint (AWS_ENDPOINT_URL), which must not include the bucket")
 }

@@ -45,9 +45,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const FRAME_BYTES: usize = 128 << 10;
 
 #[derive(Clone, Debug)]
-pub(super) struct HttpTransport(
-    Client<HttpsConnector<connect::HttpConnector<CheckedResolver>>, WatchedBody>,
-);
+pub(super) struct HttpTransport {
+    client: Client<HttpsConnector<connect::HttpConnector<CheckedResolver>>, WatchedBody>,
+    owner: StoreOwner,
+}
 
 impl HttpTransport {
     pub(super) fn new(endpoint: &BucketEndpoint, credentials: &StoreCredentials) -> Result<Self> {
@@ -62,7 +63,10 @@ impl HttpTransport {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build(HttpsConnector::from((tcp, tls)));
-        Ok(Self(client))
+        Ok(Self {
+            client,
+            owner: credentials.owner,
+        })
     }
 
     async fn send(
@@ -75,7 +79,7 @@ impl HttpTransport {
             rest,
             progress: progress.clone(),
         });
-        self.0
+        self.client
             .request(request)
             .await
             .map_err(|error| no_answer(&error))
@@ -178,7 +182,7 @@ impl HttpService for HttpTransport {
         if !head.status.is_success() || failed_late {
             return Err(HttpError::new(
                 HttpErrorKind::Unknown,
-                ErrorResponse::new(&head, &body),
+                ErrorResponse::new(&head, &body, self.owner),
             ));
         }
         Ok(HttpResponse::from_parts(head, body.into()))
@@ -228,6 +232,10 @@ fn no_answer(mut error: &(dyn Error + 'static)) -> StoreError {
     if let Some(rustls::Error::InvalidCertificate(problem)) = error.downcast_ref() {
         return StoreError::new(StoreErrorKind::Misconfigured, error)
             .with_hint(certificate_hint(problem));
+    }
+    if let Some(rustls::Error::InvalidMessage(_)) = error.downcast_ref() {
+        return StoreError::new(StoreErrorKind::Unreachable, "the answer is not TLS")
+            .with_hint("check the endpoint's port, or write http:// for a store without TLS");
     }
     StoreError::new(StoreErrorKind::Unreachable, error).with_hint(ENDPOINT_HINT)
 }

@@ -1,5 +1,6 @@
 //! How refusals and silence are reported. No S3 server is needed.
 
+use std::io::{self, Write};
 use std::net::TcpListener;
 
 use berth_object_store::StoreErrorKind::{
@@ -7,8 +8,9 @@ use berth_object_store::StoreErrorKind::{
 };
 use berth_object_store::{Cancellation, Store};
 use berth_testkit::fault_proxy::{ERROR_DETAIL, Fault, FaultProxy};
-use berth_types::object_store::StoreUrl;
+use berth_types::object_store::{StoreOwner, StoreUrl};
 
+use crate::mock::{self, MockServer};
 use crate::support::credentials;
 
 #[test]
@@ -64,4 +66,31 @@ fn cancellation_and_probes_do_not_wait_for_a_silent_store() {
         error.kind == Unreachable && error.message.contains("within 5s"),
         "{error}"
     );
+}
+
+#[test]
+fn refusal_of_the_sites_keys_asks_for_no_secret() {
+    let server = MockServer::start(None, |_| mock::refusal(403, "AccessDenied"));
+    let mut settings = credentials(server.endpoint);
+    settings.owner = StoreOwner::Site;
+    let store = Store::open(&mock::url(), &settings).unwrap();
+    let text = store.probe_write(&mock::url()).unwrap_err().to_string();
+    assert!(text.contains("admin") && !text.contains("AWS_"), "{text}");
+}
+
+#[test]
+fn https_to_a_plain_store_suggests_http() {
+    let plain = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut settings = credentials(format!("https://{}", plain.local_addr().unwrap()));
+    let unused = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
+    settings.ca_pem = unused.cert.pem();
+    std::thread::spawn(move || {
+        while let Ok((mut socket, _)) = plain.accept() {
+            let _ = socket.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
+            let _ = io::copy(&mut socket, &mut io::sink());
+        }
+    });
+    let store = Store::open(&mock::url(), &settings).unwrap();
+    let error = store.probe_write(&mock::url()).unwrap_err();
+    assert!(error.to_string().contains("write http://"), "{error}");
 }
