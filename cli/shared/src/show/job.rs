@@ -451,6 +451,16 @@ fn durable_text(job: &JobView) -> String {
         Some(newest) => format!("\nlast durable step {}, at {}\n", newest.step, newest.path),
         None => format!("\nno durable step in {}\n", durable.url),
     };
+    if job.ended_ms.is_some()
+        && job
+            .newest_checkpoint()
+            .is_some_and(|newest| !newest.is_durable())
+    {
+        let id = job.id;
+        text.push_str(&format!(
+            "that was at the job's end; `berth events --job {id}` shows later uploads\n"
+        ));
+    }
     if let Some(step) = durable.uploading_step {
         text.push_str(&format!("uploading step {step}\n"));
     }

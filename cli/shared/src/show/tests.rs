@@ -283,6 +283,13 @@ fn job_detail_shows_last_durable_step() {
     let end = "last durable step 100, at s3://lab/step-100\nuploading step 200\nstore error: 503\n";
     assert!(output.text.ends_with(end), "{}", output.text);
     assert_eq!(output.json["durable"]["last_step"], 100);
+
+    view.ended_ms = Some(T0 + 3_600_000);
+    for (step, may_be_outdated) in [(100, false), (200, true)] {
+        view.checkpoints[0].step = step;
+        let output = job::detail(&printer(OutputFormat::Json), &view, T0 + 3_600_000);
+        assert_eq!(output.text.contains("later uploads"), may_be_outdated);
+    }
 }
 
 #[test]
