@@ -23,7 +23,16 @@ from .formats import Incomplete
 from .ownership import Ownership
 from .pattern import Found, Pattern, Stamp
 from .peers import CALL_SECONDS, Json, Peer, Roster
-from .shards import BRIEF_LINGER_SECONDS, JOIN_SECONDS, LINGER_SECONDS, NodeFiles, Version, family, is_per_rank, is_stopping
+from .shards import (
+    BRIEF_LINGER_SECONDS,
+    JOIN_SECONDS,
+    LINGER_SECONDS,
+    NodeFiles,
+    Version,
+    family,
+    is_per_rank,
+    is_stopping,
+)
 from .task import SAVE_SECONDS
 
 #: For so long the first file with a rank in its name waits for those of other ranks. Later saves are compared with the first.

@@ -155,10 +155,10 @@ fn job_fails_if_its_from_is_missing() {
     let view = finished_view(&fixture.cluster.history[&JOB]);
     assert_eq!(view.state, JobState::Failed);
     assert!(
-        view.reason
+        view.reason_text
             .contains(&format!("{}: NoSuchKey", AttemptEnd::FROM_LOST)),
         "{}",
-        view.reason
+        view.reason_text
     );
     assert!(view.checkpoints.is_empty());
 }
