@@ -49,8 +49,7 @@ pub struct SeaweedFs {
     process: Child,
     s3: SocketAddr,
     filer: SocketAddr,
-    /// Keeps other servers off the ports that follow it.
-    _claim: TcpListener,
+    _claim: PortBlock,
 }
 
 impl SeaweedFs {
@@ -84,7 +83,7 @@ impl SeaweedFs {
     fn spawn(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         let claim = claim_ports();
-        let first_port = claim.local_addr()?.port() + 1;
+        let first_port = claim.first;
         let log = File::create(dir.join("log"))?;
         let mut command = Command::new(std::env::var_os("BERTH_WEED").unwrap_or("weed".into()));
         command.args(["-logtostderr=true", "server"]).args(FLAGS);
@@ -144,15 +143,22 @@ fn loopback(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-fn claim_ports() -> TcpListener {
-    let bind = |port| TcpListener::bind(loopback(port));
-    for first in PORTS.step_by(PORT_FLAGS.len() + 1) {
-        if let Ok(claim) = bind(first)
-            && (first + 1..)
+#[derive(Debug)]
+struct PortBlock {
+    first: u16,
+    _lock: File,
+}
+
+/// SeaweedFS names sockets in /tmp after its ports, so servers in other network namespaces must keep off them too.
+fn claim_ports() -> PortBlock {
+    for first in PORTS.step_by(PORT_FLAGS.len()) {
+        if let Ok(lock) = File::create(format!("/tmp/berth-test-seaweedfs-{first}.lock"))
+            && lock.try_lock().is_ok()
+            && (first..)
                 .take(PORT_FLAGS.len())
-                .all(|port| bind(port).is_ok())
+                .all(|port| TcpListener::bind(loopback(port)).is_ok())
         {
-            return claim;
+            return PortBlock { first, _lock: lock };
         }
     }
     panic!("no free ports in {PORTS:?}");
