@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use berth_object_store::{CheckpointManifest, Store};
+use berth_object_store::{CheckpointManifest, StoreClient};
 use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, REGION, SECRET_ACCESS_KEY, SeaweedFs};
 use berth_types::job_inputs::hex;
 use berth_types::object_store::{StoreCredentials, StoreUrl};
@@ -187,7 +187,7 @@ fn transfer(direction: &str, endpoint: &str) -> Result<()> {
         secret_access_key: SECRET_ACCESS_KEY.to_owned(),
         ..StoreCredentials::default()
     };
-    let store = Store::open(&url, &credentials)?;
+    let store = StoreClient::open(&url, &credentials)?;
     if direction == "upload" {
         store.upload_shard(&url, 0, &fs::read("manifest")?, &mut |file| {
             File::open(Path::new("source").join(&file.path))

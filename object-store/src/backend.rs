@@ -86,7 +86,7 @@ pub(crate) struct UploadPart {
 }
 
 #[async_trait]
-pub(crate) trait Backend: Send + Sync {
+pub(crate) trait StoreBackend: Send + Sync {
     async fn put(&self, url: &StoreUrl, data: Bytes, mode: WriteMode) -> Result<()>;
     /// Reads what the object has of `range`, which is not empty. An `etag` must match, unless it is empty.
     async fn read(&self, url: &StoreUrl, range: Range<u64>, etag: &str) -> Result<ObjectSlice>;

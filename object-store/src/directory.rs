@@ -13,8 +13,8 @@ use bytes::Bytes;
 use tempfile::NamedTempFile;
 
 use crate::backend::{
-    Backend, ListPage, ListQuery, ListScope, ObjectInfo, ObjectSlice, UnfinishedUpload, UploadId,
-    UploadPart, WriteMode, last_segment, unix_ms,
+    ListPage, ListQuery, ListScope, ObjectInfo, ObjectSlice, StoreBackend, UnfinishedUpload,
+    UploadId, UploadPart, WriteMode, last_segment, unix_ms,
 };
 use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
@@ -55,7 +55,7 @@ impl DirectoryBackend {
 }
 
 #[async_trait]
-impl Backend for DirectoryBackend {
+impl StoreBackend for DirectoryBackend {
     async fn put(&self, url: &StoreUrl, data: Bytes, mode: WriteMode) -> Result<()> {
         // Another call may remove or replace the new, empty parent, which a retry puts right.
         access(url, StoreErrorKind::Unavailable, move |path| {

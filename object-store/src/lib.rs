@@ -15,7 +15,7 @@
 //!   marker from an empty file and lists no multipart uploads. So are directories, since it makes them public and refuses
 //!   names like `a#1`.
 //!
-//! Start reading at [`Store`].
+//! Start reading at [`StoreClient`].
 
 mod backend;
 mod buffer;
@@ -40,7 +40,7 @@ pub use checkpoint::manifest::{
 pub use checkpoint::steps::CheckpointPosition;
 pub use error::{StoreError, StoreErrorKind};
 pub use listing::ObjectListing;
-pub use runtime::Cancellation;
-pub use store::Store;
+pub use runtime::CancellationToken;
+pub use store::StoreClient;
 pub use streams::{ObjectReader, ObjectWriter};
 pub use transfer::FileTransfer;

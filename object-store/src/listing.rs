@@ -4,7 +4,7 @@ use berth_types::object_store::StoreUrl;
 
 use crate::backend::{ListPage, ListQuery, ListScope, ObjectInfo, last_segment};
 use crate::error::{Result, StoreError, StoreErrorKind};
-use crate::store::Store;
+use crate::store::StoreClient;
 
 /// Bounds the memory for a listing that is returned whole.
 const MAX_CHILDREN: usize = 1_000_000;
@@ -14,7 +14,7 @@ const MAX_PAGES: usize = 100_000;
 /// The objects below a prefix, in no particular order. Ends after the first error.
 #[derive(Debug)]
 pub struct ObjectListing {
-    store: Store,
+    store: StoreClient,
     prefix: StoreUrl,
     queries: Vec<ListQuery>,
     objects: std::vec::IntoIter<ObjectInfo>,
@@ -59,7 +59,7 @@ impl Iterator for ObjectListing {
     }
 }
 
-impl Store {
+impl StoreClient {
     /// Lists all objects below `prefix`, without directory markers. A key that cannot be a file's path is an error.
     pub fn list(&self, prefix: &StoreUrl) -> ObjectListing {
         ObjectListing {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use crate::backend::{PART_BYTES, UnfinishedUpload, UploadId, UploadPart};
 use crate::error::{Result, StoreErrorKind};
 use crate::runtime::{MemoryPermit, internal_error};
-use crate::store::Store;
+use crate::store::StoreClient;
 
 /// S3's limit.
 pub(crate) const MAX_PARTS: u64 = 10_000;
@@ -26,7 +26,7 @@ struct SentPart {
 
 /// Sends its parts in the background. Dropping it aborts the upload.
 pub(crate) struct MultipartUpload {
-    store: Store,
+    store: StoreClient,
     id: UploadId,
     sending: JoinSet<Result<SentPart>>,
     etags: BTreeMap<usize, String>,
@@ -35,7 +35,7 @@ pub(crate) struct MultipartUpload {
 }
 
 impl MultipartUpload {
-    pub(crate) async fn begin(store: &Store, url: &StoreUrl) -> Result<Self> {
+    pub(crate) async fn begin(store: &StoreClient, url: &StoreUrl) -> Result<Self> {
         Ok(Self {
             id: store.retry(&|| store.backend.begin_upload(url)).await?,
             store: store.clone(),
@@ -117,7 +117,7 @@ impl Drop for MultipartUpload {
     }
 }
 
-impl Store {
+impl StoreClient {
     /// Aborts the unfinished uploads below `prefix` that began before the given time, and returns their number.
     /// If the keys or the store do not allow that, they are left to the bucket's lifecycle rule.
     pub fn abort_uploads(&self, prefix: &StoreUrl, started_before_ms: u64) -> Result<usize> {

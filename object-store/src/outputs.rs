@@ -11,7 +11,7 @@ use berth_types::{Epoch, Rank, StoreUrl, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, StoreError, StoreErrorKind};
-use crate::{ObjectInfo, ObjectReader, Store};
+use crate::{ObjectInfo, ObjectReader, StoreClient};
 
 const MAX_INDEX_BYTES: u64 = 32 << 10;
 const MAX_ERROR_BYTES: usize = 1_000;
@@ -23,7 +23,7 @@ const ABANDONED_AFTER_MS: u64 = 86_400_000;
 /// A directory of archives.
 #[derive(Clone, Debug)]
 pub struct OutputArchives {
-    pub store: Store,
+    pub store: StoreClient,
     pub dir: StoreUrl,
 }
 
@@ -153,7 +153,7 @@ impl Write for ArchiveWriter<'_> {
 
 impl OutputArchives {
     /// A cluster's archives in the site's store.
-    pub fn in_site(store: Store, root: &StoreUrl, cluster_id: u64) -> Result<Self> {
+    pub fn in_site(store: StoreClient, root: &StoreUrl, cluster_id: u64) -> Result<Self> {
         let dir = root.join(&format!("outputs/cluster-{cluster_id:x}"))?;
         Ok(Self { store, dir })
     }
@@ -325,7 +325,7 @@ mod tests {
             owner: StoreOwner::Site,
             ..StoreCredentials::default()
         };
-        let store = Store::open(&root, &credentials).unwrap();
+        let store = StoreClient::open(&root, &credentials).unwrap();
         let archives = OutputArchives::in_site(store, &root, 7).unwrap();
         for rank in [0, 1] {
             let mut bytes = Vec::new();

@@ -5,12 +5,12 @@ use berth_types::object_store::StoreUrl;
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::multipart::MultipartUpload;
 use crate::runtime::{MemoryBudget, random};
-use crate::store::Store;
+use crate::store::StoreClient;
 
 const PROBE_PREFIX: &str = ".berth-probe-";
 const PROBE_CONTENT: &[u8] = b"Berth checks that it can write here. This file can be deleted.\n";
 
-impl Store {
+impl StoreClient {
     /// Writes, reads, lists and deletes an object under `prefix`, and tries a multipart upload, within five seconds.
     pub fn probe_write(&self, prefix: &StoreUrl) -> Result<()> {
         let store = self.with_short_deadline();

@@ -49,9 +49,9 @@ pub(crate) fn random() -> u64 {
 
 /// Ends the current and future calls of the stores that have it. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct Cancellation(watch::Sender<bool>);
+pub struct CancellationToken(watch::Sender<bool>);
 
-impl Cancellation {
+impl CancellationToken {
     pub fn new() -> Self {
         Self::default()
     }

@@ -11,10 +11,10 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Handle;
 
-use crate::backend::{Backend, ObjectInfo, ObjectSlice, PART_BYTES, WriteMode};
+use crate::backend::{ObjectInfo, ObjectSlice, PART_BYTES, StoreBackend, WriteMode};
 use crate::directory::DirectoryBackend;
 use crate::error::{Result, StoreError, StoreErrorKind};
-use crate::runtime::{self, Cancellation, internal_error};
+use crate::runtime::{self, CancellationToken, internal_error};
 use crate::s3::S3Backend;
 
 /// How many objects one call works on at a time.
@@ -29,25 +29,25 @@ const SHORT_RETRIES: usize = 4;
 
 /// One bucket, or the file system. Calls block, and retry transient failures for some seconds.
 #[derive(Clone)]
-pub struct Store {
-    pub(crate) backend: Arc<dyn Backend>,
+pub struct StoreClient {
+    pub(crate) backend: Arc<dyn StoreBackend>,
     pub(crate) runtime: Handle,
-    cancellation: Cancellation,
+    cancellation: CancellationToken,
     deadline: Option<Instant>,
 }
 
-impl fmt::Debug for Store {
+impl fmt::Debug for StoreClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").finish_non_exhaustive()
+        f.debug_struct("StoreClient").finish_non_exhaustive()
     }
 }
 
-impl Store {
+impl StoreClient {
     /// Makes no request. Call it under the process's own account, since it may start threads.
     ///
     /// In a directory, deletions also remove the directories below `url` that they leave empty.
     pub fn open(url: &StoreUrl, credentials: &StoreCredentials) -> Result<Self> {
-        let backend: Arc<dyn Backend> = match url.bucket() {
+        let backend: Arc<dyn StoreBackend> = match url.bucket() {
             Some(bucket) => Arc::new(S3Backend::new(bucket, credentials)?),
             None if credentials.owner == StoreOwner::Site => Arc::new(DirectoryBackend::new(url)?),
             None => {
@@ -59,12 +59,12 @@ impl Store {
         Ok(Self {
             backend,
             runtime: runtime::handle()?,
-            cancellation: Cancellation::new(),
+            cancellation: CancellationToken::new(),
             deadline: None,
         })
     }
 
-    pub fn with_cancellation(mut self, cancellation: Cancellation) -> Self {
+    pub fn with_cancellation(mut self, cancellation: CancellationToken) -> Self {
         self.cancellation = cancellation;
         self
     }

@@ -11,7 +11,7 @@ use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::multipart::{MAX_PARTS, MultipartUpload};
 use crate::runtime::MemoryBudget;
-use crate::store::Store;
+use crate::store::StoreClient;
 
 /// A reader's requests double from this size, so that a look at an object's beginning is cheap.
 const FIRST_READ_BYTES: u64 = 256 << 10;
@@ -20,7 +20,7 @@ const MAX_STREAM_BYTES: u64 = PART_BYTES * MAX_PARTS;
 
 /// Reads one version of an object, and fails if that is replaced. It holds no request open between reads.
 pub struct ObjectReader {
-    store: Store,
+    store: StoreClient,
     info: ObjectInfo,
     buffer: Bytes,
     /// What follows the buffer.
@@ -30,7 +30,7 @@ pub struct ObjectReader {
 
 /// Writes an object that appears at `finish`. In a bucket it may have up to 78 GiB.
 pub struct ObjectWriter {
-    store: Store,
+    store: StoreClient,
     url: StoreUrl,
     budget: MemoryBudget,
     buffer: Vec<u8>,
@@ -40,7 +40,7 @@ pub struct ObjectWriter {
     failure: Option<StoreError>,
 }
 
-impl Store {
+impl StoreClient {
     /// Reads what the object has of `range`.
     pub fn reader(&self, url: &StoreUrl, range: Range<u64>) -> Result<ObjectReader> {
         let first = range.start..range.end.min(range.start.saturating_add(FIRST_READ_BYTES));
@@ -177,7 +177,7 @@ mod tests {
             ..StoreCredentials::default()
         };
         let url = StoreUrl::parse("s3://lab/large").unwrap();
-        let mut writer = Store::open(&url, &credentials)
+        let mut writer = StoreClient::open(&url, &credentials)
             .unwrap()
             .writer(&url)
             .unwrap();

@@ -19,7 +19,7 @@ use crate::buffer;
 use crate::error::{Result, StoreError, StoreErrorKind};
 use crate::multipart::{MultipartUpload, part_bytes};
 use crate::runtime::{MemoryBudget, ScopedTask, TRANSFER_BUDGET_BYTES, internal_error};
-use crate::store::{PARALLEL_OBJECTS, Store};
+use crate::store::{PARALLEL_OBJECTS, StoreClient};
 
 #[derive(Clone, Debug)]
 pub struct FileTransfer {
@@ -38,7 +38,7 @@ pub(crate) enum TransferMode {
     DownloadAndSync,
 }
 
-impl Store {
+impl StoreClient {
     /// Uploads files, and stops at the first failure. `open` gets an index into `files`, on the calling thread.
     pub fn upload(
         &self,
@@ -196,7 +196,7 @@ fn wrong_size(spec: &FileTransfer, found: u64) -> String {
     format!("has {found} bytes, not {}", spec.bytes)
 }
 
-async fn upload_file(store: Store, budget: MemoryBudget, mut file: LocalFile) -> Result<()> {
+async fn upload_file(store: StoreClient, budget: MemoryBudget, mut file: LocalFile) -> Result<()> {
     let FileTransfer { url, bytes, .. } = file.spec.clone();
     let mut multipart = None;
     if bytes > PART_BYTES {
@@ -223,7 +223,7 @@ async fn upload_file(store: Store, budget: MemoryBudget, mut file: LocalFile) ->
 }
 
 async fn download_file(
-    store: Store,
+    store: StoreClient,
     budget: MemoryBudget,
     mut file: LocalFile,
     mode: TransferMode,

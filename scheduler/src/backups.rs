@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use berth_api::BackupStatus;
-use berth_object_store::{Cancellation, Store};
+use berth_object_store::{CancellationToken, StoreClient};
 use berth_proto::chunk::parse_index;
 use berth_replica::Input;
 use berth_tls::now_ms;
@@ -52,7 +52,7 @@ pub(crate) async fn run(shared: &MasterContext, config: Option<&BackupConfig>) {
         let mut task = BackupTask {
             shared,
             config,
-            cancellation: Cancellation::new(),
+            cancellation: CancellationToken::new(),
             status: BackupStatus {
                 interval_ms: every.as_millis() as u64,
                 ..BackupStatus::default()
@@ -76,7 +76,7 @@ async fn publish(shared: &MasterContext, status: Option<BackupStatus>) {
 struct BackupTask<'a> {
     shared: &'a MasterContext,
     config: &'a BackupConfig,
-    cancellation: Cancellation,
+    cancellation: CancellationToken,
     status: BackupStatus,
 }
 
@@ -163,7 +163,7 @@ impl BackupTask<'_> {
             .map_err(anyhow::Error::msg)?;
         let root = self.config.url.clone();
         let url = root.join(BACKUPS_DIR)?.join(&name)?;
-        let store = spawn_blocking(move || Store::open(&root, &credentials)).await??;
+        let store = spawn_blocking(move || StoreClient::open(&root, &credentials)).await??;
         let store = store.with_cancellation(self.cancellation.clone());
         Ok(BackupSeries { store, url })
     }

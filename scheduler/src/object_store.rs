@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use berth_object_store::{CheckpointPosition, Store, StoreError, StoreErrorKind};
+use berth_object_store::{CheckpointPosition, StoreClient, StoreError, StoreErrorKind};
 use berth_replica::Input;
 use berth_replica::object_store::{
     SiteStore, StoreAnswer, StoreFailure, StoreOperation, StoreRequest,
@@ -65,9 +65,12 @@ fn site_location(site: &SiteStore) -> StoreLocation {
 }
 
 /// Opens a store whose access is still sealed. Reads small files.
-pub(crate) fn open(shared: &MasterContext, location: &StoreLocation) -> Result<Store, StoreError> {
+pub(crate) fn open(
+    shared: &MasterContext,
+    location: &StoreLocation,
+) -> Result<StoreClient, StoreError> {
     match unseal(shared, &location.access).and_then(|access| access.credentials()) {
-        Ok(credentials) => Store::open(&location.url, &credentials),
+        Ok(credentials) => StoreClient::open(&location.url, &credentials),
         Err(reason) => Err(store_error(StoreErrorKind::Denied, reason)),
     }
 }
@@ -78,7 +81,7 @@ pub(crate) async fn with_store<T: Send + 'static>(
     location: StoreLocation,
     purpose: StorePurpose,
     timeout: Duration,
-    work: impl FnOnce(&Store, &StoreUrl) -> Result<T, StoreError> + Send + 'static,
+    work: impl FnOnce(&StoreClient, &StoreUrl) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     let slots = shared.stores.workers.slots(&location.access, purpose);
     let shared = shared.clone();
@@ -104,7 +107,8 @@ pub(crate) fn start_request(shared: &MasterContext, request: StoreRequest) {
 async fn answer(shared: MasterContext, request: StoreRequest) {
     let job = request.job;
     let operation = request.operation.clone();
-    let work = move |store: &Store, job_dir: &StoreUrl| execute(store, job, job_dir, operation);
+    let work =
+        move |store: &StoreClient, job_dir: &StoreUrl| execute(store, job, job_dir, operation);
     let result = with_store(
         &shared,
         request.job_dir,
@@ -126,7 +130,7 @@ async fn answer(shared: MasterContext, request: StoreRequest) {
 }
 
 fn execute(
-    store: &Store,
+    store: &StoreClient,
     job: JobId,
     job_dir: &StoreUrl,
     operation: StoreOperation,

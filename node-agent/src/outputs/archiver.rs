@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use berth_object_store::outputs::OutputArchives;
 use berth_types::outputs::OutputProgress;
 use berth_types::{JobId, Rank, StoreLocation, TaskKey};
@@ -73,7 +73,7 @@ impl ArchiveTarget {
             return Ok(archives.clone());
         }
         let credentials = self.site.access.credentials().map_err(io::Error::other)?;
-        let store = Store::open(&self.site.url, &credentials)?;
+        let store = StoreClient::open(&self.site.url, &credentials)?;
         let archives = OutputArchives::in_site(store, &self.site.url, self.cluster_id)?;
         Ok(opened.insert(archives).clone())
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_object_store::outputs::{ArchiveQuery, ArchiveReader, OutputArchives};
-use berth_object_store::{Store, StoreError, StoreErrorKind};
+use berth_object_store::{StoreClient, StoreError, StoreErrorKind};
 use berth_types::outputs::MOVED_RETENTION_MS;
 use berth_types::{CheckpointRecord, StoreCredentials, StoreOwner, StoreUrl};
 use sha2::{Digest, Sha256};
@@ -44,7 +44,7 @@ impl MovedOutputs {
             ..StoreCredentials::default()
         };
         Ok(OutputArchives {
-            store: Store::open(&dir, &credentials)?,
+            store: StoreClient::open(&dir, &credentials)?,
             dir,
         })
     }

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use berth_object_store::Cancellation;
+use berth_object_store::CancellationToken;
 use berth_object_store::outputs::OutputArchives;
 use berth_proto::v1;
 use berth_proto::v1::copies_client::CopiesClient;
@@ -38,7 +38,7 @@ pub(super) struct OutputPull {
 struct PullWorker {
     order: OutputOrder,
     copier: Arc<CheckpointCopier>,
-    cancellation: Cancellation,
+    cancellation: CancellationToken,
     written: ByteCounter,
     progress: Mutex<OutputProgress>,
 }
@@ -48,7 +48,7 @@ impl OutputPull {
         let worker = Arc::new(PullWorker {
             order: order.clone(),
             copier,
-            cancellation: Cancellation::new(),
+            cancellation: CancellationToken::new(),
             written: ByteCounter::default(),
             progress: Mutex::default(),
         });

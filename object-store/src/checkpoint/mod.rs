@@ -22,8 +22,8 @@ use sha2::{Digest, Sha256};
 use self::manifest::{CheckpointManifest, MANIFEST_FILE, MAX_MANIFEST_BYTES, shard_manifest_file};
 use crate::backend::child_url;
 use crate::error::{Result, StoreError, StoreErrorKind};
-use crate::runtime::Cancellation;
-use crate::store::Store;
+use crate::runtime::CancellationToken;
+use crate::store::StoreClient;
 use crate::transfer::{FileTransfer, TransferMode};
 
 const PARALLEL_MANIFESTS: u32 = 4;
@@ -33,7 +33,7 @@ const MAX_FILE_SYNCS: usize = 1_000;
 /// The size of each file of a checkpoint.
 type FileSizes = BTreeMap<StoreUrl, u64>;
 
-impl Store {
+impl StoreClient {
     /// Uploads the files of `manifest`, and then the manifest. It can be repeated, but another manifest for the same shard
     /// is a `Conflict`.
     pub fn upload_shard(
@@ -52,7 +52,7 @@ impl Store {
                 // If the step was pruned meanwhile, the next pruning must still find the files that came later.
                 let store = self
                     .with_short_deadline()
-                    .with_cancellation(Cancellation::new());
+                    .with_cancellation(CancellationToken::new());
                 let _ = store.create(&announcement, manifest);
             }
             return Err(error);

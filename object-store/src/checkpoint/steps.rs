@@ -12,7 +12,7 @@ use super::manifest::{
 use super::{FileSizes, file_sizes, parse_manifest, record_of, upload_manifest_file};
 use crate::backend::last_segment;
 use crate::error::{Result, StoreErrorKind};
-use crate::store::Store;
+use crate::store::StoreClient;
 
 /// Orders the checkpoints of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,7 +30,7 @@ impl From<&CheckpointRecord> for CheckpointPosition {
     }
 }
 
-impl Store {
+impl StoreClient {
     /// Up to `limit` committed checkpoints, newest first. `url` is a checkpoint, a job's directory, or a root, of whose jobs
     /// the last submitted one with a checkpoint counts. A damaged manifest is skipped, unless `url` names its checkpoint.
     pub fn find_checkpoints(&self, url: &StoreUrl, limit: usize) -> Result<Vec<CheckpointRecord>> {

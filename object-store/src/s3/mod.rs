@@ -26,8 +26,8 @@ use self::endpoint::BucketEndpoint;
 use self::errors::{ErrorResponse, failed, find_cause};
 use self::transport::HttpTransport;
 use crate::backend::{
-    Backend, ListPage, ListQuery, ListScope, ObjectInfo, ObjectSlice, UnfinishedUpload, UploadId,
-    UploadPart, WriteMode, last_segment,
+    ListPage, ListQuery, ListScope, ObjectInfo, ObjectSlice, StoreBackend, UnfinishedUpload,
+    UploadId, UploadPart, WriteMode, last_segment,
 };
 use crate::error::{Result, StoreError, StoreErrorKind};
 
@@ -156,7 +156,7 @@ fn error_status<T>(result: &object_store::Result<T>) -> Option<u16> {
 }
 
 #[async_trait]
-impl Backend for S3Backend {
+impl StoreBackend for S3Backend {
     async fn put(&self, url: &StoreUrl, data: Bytes, mode: WriteMode) -> Result<()> {
         let path = self.path(url)?;
         if mode == WriteMode::Create {

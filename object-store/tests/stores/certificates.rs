@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_object_store::{Store, StoreError, StoreErrorKind};
+use berth_object_store::{StoreClient, StoreError, StoreErrorKind};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd,
 };
@@ -33,7 +33,7 @@ fn put(certificate: &Certificate, key: &KeyPair, bundle: &str) -> Result<(), Sto
         .unwrap();
     let mut settings = credentials(MockServer::start(Some(Arc::new(config)), accept).endpoint);
     settings.ca_pem = bundle.to_owned();
-    Store::open(&url(), &settings)?.put(&url(), b"one")
+    StoreClient::open(&url(), &settings)?.put(&url(), b"one")
 }
 
 fn assert_refused(result: Result<(), StoreError>, text: &str) {

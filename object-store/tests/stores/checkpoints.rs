@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use berth_object_store::StoreErrorKind::{Cancelled, Conflict, Damaged, Local, NotFound};
-use berth_object_store::{Cancellation, CheckpointPosition, MANIFEST_FILE};
+use berth_object_store::{CancellationToken, CheckpointPosition, MANIFEST_FILE};
 
 use crate::support::{TWO_PARTS, TestStore, content, file_with, files, manifest};
 
@@ -127,7 +127,7 @@ fn pruning_deletes_only_our_files(test: &TestStore) {
 
 fn stale_upload_leaves_nothing(test: &TestStore) {
     let saved = files(&[("a", 10), ("b", 10)]);
-    let cancellation = Cancellation::new();
+    let cancellation = CancellationToken::new();
     let store = test.store.clone().with_cancellation(cancellation.clone());
     let (url, job) = (test.step(JOB, 1), test.url(JOB));
     let result = store.upload_shard(&url, 0, &manifest(1, &saved), &mut |file| {

@@ -6,8 +6,8 @@ use std::net::TcpListener;
 use berth_object_store::StoreErrorKind::{
     Cancelled, Denied, Misconfigured, Unavailable, Unreachable,
 };
-use berth_object_store::{Cancellation, Store};
-use berth_testkit::fault_proxy::{ERROR_DETAIL, Fault, FaultProxy};
+use berth_object_store::{CancellationToken, StoreClient};
+use berth_testkit::fault_proxy::{ERROR_DETAIL, FaultProxy, ProxyFault};
 use berth_types::object_store::{StoreOwner, StoreUrl};
 
 use crate::mock::{self, MockServer};
@@ -18,7 +18,7 @@ fn refusals_name_the_fix_and_hide_the_body() {
     let unused = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = FaultProxy::start(unused.local_addr().unwrap());
     let url = StoreUrl::parse("s3://lab/runs").unwrap();
-    let store = Store::open(&url, &credentials(proxy.endpoint())).unwrap();
+    let store = StoreClient::open(&url, &credentials(proxy.endpoint())).unwrap();
     for (status, code, kind, expected) in [
         (301, "PermanentRedirect", Misconfigured, "AWS_REGION"),
         (
@@ -34,7 +34,7 @@ fn refusals_name_the_fix_and_hide_the_body() {
         (200, "", Misconfigured, "not that of an S3 store"),
         (503, "SlowDown", Unavailable, "503 SlowDown"),
     ] {
-        proxy.fail_from(0, Fault::Refuse { status, code });
+        proxy.fail_from(0, ProxyFault::Refuse { status, code });
         for result in [store.probe_write(&url), store.probe_read(&url)] {
             let error = result.unwrap_err();
             let text = format!("{error} {error:?} {store:?}");
@@ -52,8 +52,8 @@ fn cancellation_and_probes_do_not_wait_for_a_silent_store() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = StoreUrl::parse("s3://lab/runs").unwrap();
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
-    let store = Store::open(&url, &credentials(endpoint)).unwrap();
-    let cancellation = Cancellation::new();
+    let store = StoreClient::open(&url, &credentials(endpoint)).unwrap();
+    let cancellation = CancellationToken::new();
     let cancellable = store.clone().with_cancellation(cancellation.clone());
     std::thread::scope(|scope| {
         let call = scope.spawn(|| cancellable.head(&url));
@@ -73,7 +73,7 @@ fn refusal_of_the_sites_keys_asks_for_no_secret() {
     let server = MockServer::start(None, |_| mock::refusal(403, "AccessDenied"));
     let mut settings = credentials(server.endpoint);
     settings.owner = StoreOwner::Site;
-    let store = Store::open(&mock::url(), &settings).unwrap();
+    let store = StoreClient::open(&mock::url(), &settings).unwrap();
     let text = store.probe_write(&mock::url()).unwrap_err().to_string();
     assert!(text.contains("admin") && !text.contains("AWS_"), "{text}");
 }
@@ -90,7 +90,7 @@ fn https_to_a_plain_store_suggests_http() {
             let _ = io::copy(&mut socket, &mut io::sink());
         }
     });
-    let store = Store::open(&mock::url(), &settings).unwrap();
+    let store = StoreClient::open(&mock::url(), &settings).unwrap();
     let error = store.probe_write(&mock::url()).unwrap_err();
     assert!(error.to_string().contains("write http://"), "{error}");
 }

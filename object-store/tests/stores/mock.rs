@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use berth_types::object_store::StoreUrl;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -65,8 +65,8 @@ impl MockServer {
         Self { endpoint, heads }
     }
 
-    pub(crate) fn store(&self) -> Store {
-        Store::open(&url(), &credentials(self.endpoint.clone())).unwrap()
+    pub(crate) fn store(&self) -> StoreClient {
+        StoreClient::open(&url(), &credentials(self.endpoint.clone())).unwrap()
     }
 
     /// How many requests had `text` in their head.

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 
 use berth_object_store::StoreErrorKind::{Changed, Conflict, Damaged, Denied, NotFound};
-use berth_object_store::{FileTransfer, Store};
+use berth_object_store::{FileTransfer, StoreClient};
 use berth_types::object_store::StoreCredentials;
 
 use crate::support::{TWO_PARTS, TestStore, content, file_with, read_all};
@@ -171,7 +171,7 @@ fn listings_cross_pages(test: &TestStore) {
 fn directory_is_private_and_keeps_no_empty_directories() {
     let test = TestStore::directory();
     assert_eq!(
-        Store::open(&test.root, &StoreCredentials::default())
+        StoreClient::open(&test.root, &StoreCredentials::default())
             .unwrap_err()
             .kind,
         Denied

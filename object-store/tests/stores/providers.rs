@@ -4,14 +4,14 @@ use std::io::Write;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use berth_object_store::StoreErrorKind::{Conflict, Denied, Misconfigured, Unavailable};
-use berth_object_store::{Store, StoreError};
+use berth_object_store::{StoreClient, StoreError};
 use berth_types::object_store::StoreUrl;
 use md5::{Digest, Md5};
 
 use crate::mock::{COMMON_HEADERS, MockServer, accept, refusal, response, url};
 use crate::support::{TWO_PARTS, content};
 
-fn stream(store: &Store, bytes: usize) -> Result<u64, StoreError> {
+fn stream(store: &StoreClient, bytes: usize) -> Result<u64, StoreError> {
     let mut writer = store.writer(&url())?;
     writer.write_all(&content(bytes)).unwrap();
     writer.finish()
@@ -180,7 +180,7 @@ fn denied_listing_of_uploads_fails_neither_probe_nor_retention() {
 }
 
 mod seaweed {
-    use berth_testkit::fault_proxy::Fault;
+    use berth_testkit::fault_proxy::ProxyFault;
 
     use crate::support::{TWO_PARTS, TestStore, files};
 
@@ -189,7 +189,7 @@ mod seaweed {
         let test = TestStore::seaweed();
         test.proxy().fail_nth(
             0,
-            Fault::Refuse {
+            ProxyFault::Refuse {
                 status: 400,
                 code: "InvalidRequest",
             },

@@ -2,16 +2,16 @@
 
 use std::io::Write;
 
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use berth_object_store::StoreErrorKind::{Conflict, Denied, Misconfigured, Unavailable};
-use berth_testkit::fault_proxy::Fault;
+use berth_testkit::fault_proxy::ProxyFault;
 use berth_testkit::{seed_count, wait};
 use berth_types::object_store::StoreUrl;
 
 use crate::support::{FileContents, TWO_PARTS, TestStore, content, credentials, files};
 
 /// Is not retried, so to the store it looks as if the client had died.
-const DENIED: Fault = Fault::Refuse {
+const DENIED: ProxyFault = ProxyFault::Refuse {
     status: 403,
     code: "AccessDenied",
 };
@@ -32,7 +32,7 @@ fn any_fault_at_any_request_is_retried() {
     round_trip(&test, "undisturbed");
     let requests = test.proxy().requests().len();
     assert!(requests >= 20, "{requests}");
-    for fault in Fault::TRANSIENT {
+    for fault in ProxyFault::TRANSIENT {
         for n in 0..requests {
             test.proxy().fail_nth(n, fault);
             round_trip(&test, &format!("{fault:?}-{n}"));
@@ -88,7 +88,7 @@ fn death_at_any_request_tears_and_leaks_nothing() {
 #[test]
 fn upload_is_repeated_after_an_outage() {
     let test = TestStore::seaweed();
-    test.proxy().fail_from(5, Fault::Unavailable);
+    test.proxy().fail_from(5, ProxyFault::Unavailable);
     assert_eq!(
         test.save("job", 1, &checkpoint()).unwrap_err().kind,
         Unavailable
@@ -96,7 +96,7 @@ fn upload_is_repeated_after_an_outage() {
     // S3 may also report a failed completion with a 200.
     test.proxy().fail_matching(
         "large?uploadId",
-        Fault::Refuse {
+        ProxyFault::Refuse {
             status: 200,
             code: "InternalError",
         },
@@ -132,7 +132,7 @@ fn create_works_with_and_without_conditional_writes() {
     let url = test.url("once");
     test.proxy().fail_matching(
         "if-none-match",
-        Fault::Refuse {
+        ProxyFault::Refuse {
             status: 501,
             code: "NotImplemented",
         },
@@ -142,7 +142,7 @@ fn create_works_with_and_without_conditional_writes() {
     // As if the object had appeared between the read and the write.
     test.proxy().fail_nth(
         0,
-        Fault::Refuse {
+        ProxyFault::Refuse {
             status: 404,
             code: "NoSuchKey",
         },
@@ -156,7 +156,7 @@ fn wrong_keys_and_buckets_are_named() {
     let test = TestStore::seaweed();
     let mut keys = credentials(test.proxy().endpoint());
     let absent = StoreUrl::parse("s3://absent/data").unwrap();
-    let error = Store::open(&absent, &keys)
+    let error = StoreClient::open(&absent, &keys)
         .unwrap()
         .probe_read(&absent)
         .unwrap_err();
@@ -166,7 +166,7 @@ fn wrong_keys_and_buckets_are_named() {
     );
 
     keys.secret_access_key = "wrong".to_owned();
-    let error = Store::open(&test.root, &keys)
+    let error = StoreClient::open(&test.root, &keys)
         .unwrap()
         .probe_write(&test.root)
         .unwrap_err();

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 
-use berth_object_store::{CheckpointManifest, Store, StoreError};
+use berth_object_store::{CheckpointManifest, StoreClient, StoreError};
 use berth_testkit::fault_proxy::FaultProxy;
 use berth_testkit::seaweed::{self, SeaweedFs};
 use berth_types::job_inputs::hex;
@@ -19,7 +19,7 @@ pub(crate) const TWO_PARTS: usize = (8 << 20) + 1000;
 pub(crate) type FileContents = BTreeMap<String, Vec<u8>>;
 
 pub(crate) struct TestStore {
-    pub(crate) store: Store,
+    pub(crate) store: StoreClient,
     pub(crate) root: StoreUrl,
     proxy: Option<FaultProxy>,
     _server: Option<SeaweedFs>,
@@ -35,7 +35,7 @@ impl TestStore {
             ..StoreCredentials::default()
         };
         Self {
-            store: Store::open(&root, &site).unwrap(),
+            store: StoreClient::open(&root, &site).unwrap(),
             root,
             proxy: None,
             _server: None,
@@ -49,7 +49,7 @@ impl TestStore {
         let proxy = FaultProxy::start(server.address());
         let root = StoreUrl::parse(&format!("s3://{}/root", seaweed::BUCKET)).unwrap();
         Self {
-            store: Store::open(&root, &credentials(proxy.endpoint())).unwrap(),
+            store: StoreClient::open(&root, &credentials(proxy.endpoint())).unwrap(),
             root,
             proxy: Some(proxy),
             _server: Some(server),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use berth_object_store::{Store, StoreError};
+use berth_object_store::{StoreClient, StoreError};
 use berth_types::StoreUrl;
 
 use super::names::{BACKUP_SUFFIX, BackupName};
@@ -19,7 +19,7 @@ const ABANDONED_AFTER_MS: u64 = 86_400_000;
 
 #[derive(Clone)]
 pub(crate) struct BackupSeries {
-    pub(crate) store: Store,
+    pub(crate) store: StoreClient,
     pub(crate) url: StoreUrl,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use berth_types::{StoreAccess, StoreUrl};
 
 use super::names::{BACKUP_SUFFIX, BackupName};
@@ -78,7 +78,7 @@ fn backups_from_a_wrong_clock_do_not_displace_newer_ones() {
 
 fn open_series(dir: &Path) -> BackupSeries {
     let url = StoreUrl::parse(dir.to_str().unwrap()).unwrap();
-    let store = Store::open(&url, &StoreAccess::site("").credentials().unwrap()).unwrap();
+    let store = StoreClient::open(&url, &StoreAccess::site("").credentials().unwrap()).unwrap();
     BackupSeries { store, url }
 }
 

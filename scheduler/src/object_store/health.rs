@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use tracing::{info, warn};
 
 use super::probes::PROBE_TIMEOUT;
@@ -48,7 +48,7 @@ pub(crate) async fn run(shared: &MasterContext) {
             site_location(site),
             StorePurpose::Maintenance,
             PROBE_TIMEOUT,
-            Store::probe_write,
+            StoreClient::probe_write,
         )
         .await;
         let pause = if result.is_ok() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use berth_object_store::{Store, StoreError, StoreErrorKind};
+use berth_object_store::{StoreClient, StoreError, StoreErrorKind};
 use berth_types::{StoreLocation, StoreUrl};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
@@ -88,7 +88,7 @@ async fn run(
     location: StoreLocation,
     kind: ProbeKind,
 ) -> Result<(), StoreError> {
-    let work = move |store: &Store, url: &StoreUrl| match kind {
+    let work = move |store: &StoreClient, url: &StoreUrl| match kind {
         ProbeKind::Read => store.probe_read(url),
         ProbeKind::Write => store.probe_write(url),
     };

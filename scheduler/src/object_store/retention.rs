@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_api::{Request, Response};
-use berth_object_store::{Store, StoreError};
+use berth_object_store::{StoreClient, StoreError};
 use berth_replica::object_store::SiteStore;
 use berth_state::State;
 use berth_types::{CheckpointRecord, Epoch, JobId, StoreUrl};
@@ -28,7 +28,7 @@ const MAX_INTERVAL_MS: u64 = 3_600_000;
 const MARKER_FILE: &str = "berth-in-use";
 
 /// Postpones the deletion of a job's directory by `retention`.
-pub(crate) fn mark_in_use(store: &Store, job_dir: &StoreUrl) -> Result<(), StoreError> {
+pub(crate) fn mark_in_use(store: &StoreClient, job_dir: &StoreUrl) -> Result<(), StoreError> {
     store.put(
         &job_dir.join(MARKER_FILE)?,
         b"A job still needs these checkpoints.\n",
@@ -142,7 +142,7 @@ impl CheckpointSweep<'_> {
 
     async fn call<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Store, &StoreUrl) -> Result<T, StoreError> + Send + 'static,
+        work: impl FnOnce(&StoreClient, &StoreUrl) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         with_store(
             self.shared,
@@ -161,7 +161,10 @@ impl CheckpointSweep<'_> {
     }
 }
 
-fn list_job_dirs(store: &Store, site_url: &StoreUrl) -> Result<Vec<JobDirectory>, StoreError> {
+fn list_job_dirs(
+    store: &StoreClient,
+    site_url: &StoreUrl,
+) -> Result<Vec<JobDirectory>, StoreError> {
     let root = site_url.join("checkpoints")?;
     let mut dirs = Vec::new();
     for user in store.list_directories(&root)? {
@@ -191,7 +194,7 @@ fn dirs_in_use(state: &State) -> BTreeSet<StoreUrl> {
 }
 
 fn delete_if_unused(
-    store: &Store,
+    store: &StoreClient,
     job_dir: &StoreUrl,
     cutoff_ms: u64,
     epochs: &RangeInclusive<Epoch>,

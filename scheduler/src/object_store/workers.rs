@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use berth_object_store::{Cancellation, StoreError, StoreErrorKind};
+use berth_object_store::{CancellationToken, StoreError, StoreErrorKind};
 use berth_types::{StoreAccess, StoreOwner};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -43,7 +43,7 @@ impl StoreWorkers {
     }
 }
 
-struct CancellationGuard(Cancellation);
+struct CancellationGuard(CancellationToken);
 
 impl Drop for CancellationGuard {
     fn drop(&mut self) {
@@ -54,10 +54,10 @@ impl Drop for CancellationGuard {
 /// Runs `work` once a slot is free. The slot stays taken until the thread ends, even if the caller has left.
 pub(super) async fn run<T: Send + 'static>(
     slots: Arc<Semaphore>,
-    work: impl FnOnce(Cancellation) -> Result<T, StoreError> + Send + 'static,
+    work: impl FnOnce(CancellationToken) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     let slot = slots.acquire_owned().await.map_err(worker_error)?;
-    let cancellation = Cancellation::new();
+    let cancellation = CancellationToken::new();
     let _guard = CancellationGuard(cancellation.clone());
     let (sender, result) = oneshot::channel();
     std::thread::Builder::new()
@@ -88,7 +88,7 @@ mod tests {
     use super::StorePurpose::{Checkpoints, Submission};
     use super::*;
 
-    fn hang(cancellation: Cancellation) -> Result<(), StoreError> {
+    fn hang(cancellation: CancellationToken) -> Result<(), StoreError> {
         while !cancellation.is_cancelled() {
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use berth_object_store::{FileTransfer, Store};
+use berth_object_store::{FileTransfer, StoreClient};
 use berth_raft_store::StoreError;
 use berth_state::codec;
 use berth_types::object_store::setting;
@@ -87,7 +87,7 @@ pub(super) fn fetch(
     scratch: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<StoredBackup> {
-    let store = Store::open(url, &credentials(url, config).map_err(anyhow::Error::msg)?)?;
+    let store = StoreClient::open(url, &credentials(url, config).map_err(anyhow::Error::msg)?)?;
     if url.key().ends_with(BACKUP_SUFFIX)
         && let Some((parent, _)) = url.to_string().rsplit_once('/')
     {
@@ -144,7 +144,7 @@ pub(super) fn fetch(
 }
 
 /// `url` is a series, the directory of all series, or the store's root.
-fn series_urls(store: &Store, url: &StoreUrl) -> Result<Vec<StoreUrl>> {
+fn series_urls(store: &StoreClient, url: &StoreUrl) -> Result<Vec<StoreUrl>> {
     let last_segment = url.key().rsplit('/').next().unwrap_or_default();
     if is_series_name(last_segment) {
         return Ok(vec![url.clone()]);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use berth_api::{Request, Response};
-use berth_object_store::{Store, StoreError};
+use berth_object_store::{StoreClient, StoreError};
 use berth_replica::object_store::{checkpoint_access, user_access};
 use berth_types::{
     ApiError, CheckpointRecord, JobSpec, SealedSecret, StoreLocation, StoreOwner, StoreUrl,
@@ -163,7 +163,7 @@ async fn look_up(
     timeout: Duration,
 ) -> LookupResult {
     let owner = location.access.owner;
-    let work = move |store: &Store, url: &StoreUrl| -> LookupResult {
+    let work = move |store: &StoreClient, url: &StoreUrl| -> LookupResult {
         let records = store.find_checkpoints(url, FOUND_CHECKPOINTS)?;
         if owner == StoreOwner::Site
             && let Some(job_dir) = records.first().and_then(job_dir_of)

@@ -12,7 +12,7 @@ use crate::wait::DEADLINE;
 pub const ERROR_DETAIL: &str = "private-detail-of-the-response";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum ProxyFault {
     /// Answers 503, as S3 does when it throttles.
     Unavailable,
     /// The server gets half of the request.
@@ -27,7 +27,7 @@ pub enum Fault {
     Refuse { status: u16, code: &'static str },
 }
 
-impl Fault {
+impl ProxyFault {
     pub const TRANSIENT: [Self; 4] = [
         Self::Unavailable,
         Self::CutRequest,
@@ -37,7 +37,7 @@ impl Fault {
 }
 
 /// Gets the number of requests since it was set, and the head of this one.
-type FaultRule = Box<dyn Fn(usize, &str) -> Option<Fault> + Send>;
+type FaultRule = Box<dyn Fn(usize, &str) -> Option<ProxyFault> + Send>;
 
 #[derive(Default)]
 struct ProxyState {
@@ -85,17 +85,17 @@ impl FaultProxy {
     }
 
     /// Fails one request. The next is number 0.
-    pub fn fail_nth(&self, n: usize, fault: Fault) {
+    pub fn fail_nth(&self, n: usize, fault: ProxyFault) {
         self.set_rule(Box::new(move |index, _| (index == n).then_some(fault)));
     }
 
     /// Begins an outage after `n` more requests.
-    pub fn fail_from(&self, n: usize, fault: Fault) {
+    pub fn fail_from(&self, n: usize, fault: ProxyFault) {
         self.set_rule(Box::new(move |index, _| (index >= n).then_some(fault)));
     }
 
     /// Fails the requests that have `text` in their first line or headers.
-    pub fn fail_matching(&self, text: &str, fault: Fault) {
+    pub fn fail_matching(&self, text: &str, fault: ProxyFault) {
         let text = text.to_owned();
         self.set_rule(Box::new(move |_, head| {
             head.contains(&text).then_some(fault)
@@ -108,7 +108,7 @@ impl FaultProxy {
             let mut hasher = DefaultHasher::new();
             (seed, index).hash(&mut hasher);
             let draw = hasher.finish();
-            let fault = Fault::TRANSIENT[(draw / 100) as usize % Fault::TRANSIENT.len()];
+            let fault = ProxyFault::TRANSIENT[(draw / 100) as usize % ProxyFault::TRANSIENT.len()];
             (draw % 100 < percent).then_some(fault)
         }));
     }
@@ -149,7 +149,7 @@ fn lock(state: &Mutex<ProxyState>) -> MutexGuard<'_, ProxyState> {
 }
 
 impl ProxyState {
-    fn record(&mut self, head: &str) -> Option<Fault> {
+    fn record(&mut self, head: &str) -> Option<ProxyFault> {
         let index = self.requests.len() - self.requests_before_rule;
         let request = head.split(" HTTP/").next().unwrap_or_default();
         self.requests.push(request.to_owned());
@@ -168,9 +168,9 @@ fn serve(
     let fault = lock(state).record(&head);
     let request = read_message(&mut reader, &head)?;
     match fault {
-        Some(Fault::Unavailable) => return refuse(client, 503, "SlowDown"),
-        Some(Fault::Refuse { status, code }) => return refuse(client, status, code),
-        Some(Fault::Hold) => {
+        Some(ProxyFault::Unavailable) => return refuse(client, 503, "SlowDown"),
+        Some(ProxyFault::Refuse { status, code }) => return refuse(client, status, code),
+        Some(ProxyFault::Hold) => {
             let (sender, released) = mpsc::channel();
             lock(state).held.push(sender);
             let _ = released.recv_timeout(DEADLINE);
@@ -179,7 +179,7 @@ fn serve(
     }
     let mut server = TcpStream::connect(upstream)?;
     server.set_read_timeout(Some(DEADLINE))?;
-    if fault == Some(Fault::CutRequest) {
+    if fault == Some(ProxyFault::CutRequest) {
         return server.write_all(&request[..request.len() / 2]);
     }
     // A server may refuse a request and hang up without reading its body.
@@ -193,8 +193,8 @@ fn serve(
         read_message(&mut reader, &response_head)?
     };
     match fault {
-        Some(Fault::LoseResponse) => Ok(()),
-        Some(Fault::CutResponse) => client.write_all(&response[..response.len() / 2]),
+        Some(ProxyFault::LoseResponse) => Ok(()),
+        Some(ProxyFault::CutResponse) => client.write_all(&response[..response.len() / 2]),
         _ => client.write_all(&response),
     }
 }

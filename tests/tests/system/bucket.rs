@@ -1,6 +1,6 @@
 //! A bucket in a real SeaweedFS, which clusters reach through a proxy that injects faults.
 
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use berth_testkit::fault_proxy::FaultProxy;
 use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, REGION, SECRET_ACCESS_KEY, SeaweedFs};
 use berth_tests::cluster::CliOutput;
@@ -14,7 +14,7 @@ pub(crate) struct TestBucket {
     pub(crate) proxy: FaultProxy,
     pub(crate) server: SeaweedFs,
     /// Bypasses the proxy.
-    pub(crate) store: Store,
+    pub(crate) store: StoreClient,
     dir: TempDir,
 }
 
@@ -35,7 +35,7 @@ impl TestBucket {
         };
         Self {
             proxy: FaultProxy::start(server.address()),
-            store: Store::open(&url(""), &credentials).unwrap(),
+            store: StoreClient::open(&url(""), &credentials).unwrap(),
             server,
             dir,
         }

@@ -104,7 +104,7 @@ async fn loss_is_announced_and_admitted_without_a_destination() {
 }
 
 mod object_store {
-    use berth_testkit::fault_proxy::Fault;
+    use berth_testkit::fault_proxy::ProxyFault;
 
     use super::*;
     use crate::bucket::TestBucket;
@@ -114,7 +114,9 @@ mod object_store {
         let bucket = TestBucket::start();
         let mut cluster = prepare(1, 2, "fifo").await;
         configure(&cluster.masters[&1].config, &bucket.site_config()).unwrap();
-        bucket.proxy.fail_matching(".output", Fault::Unavailable);
+        bucket
+            .proxy
+            .fail_matching(".output", ProxyFault::Unavailable);
         cluster.start_all().await.unwrap();
         run(&cluster, "run_jobs; check_jobs; has_saved 0").await;
 

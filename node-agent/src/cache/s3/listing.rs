@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_core::PrepareError;
-use berth_object_store::{ObjectInfo, Store, StoreError, StoreErrorKind};
+use berth_object_store::{ObjectInfo, StoreClient, StoreError, StoreErrorKind};
 use berth_types::StoreUrl;
 use berth_types::job_inputs::hex;
 use sha2::{Digest, Sha256};
@@ -72,7 +72,7 @@ impl DatasetListing {
 
     /// Lists the objects below `url`, or else the one at it. Stops as soon as a limit is exceeded.
     pub(super) fn read(
-        store: &Store,
+        store: &StoreClient,
         url: &StoreUrl,
         cache: &CacheStore,
     ) -> Result<Self, SyncError> {
@@ -184,7 +184,7 @@ impl DatasetListing {
     }
 }
 
-fn single_object(store: &Store, url: &StoreUrl) -> Result<ObjectInfo, StoreError> {
+fn single_object(store: &StoreClient, url: &StoreUrl) -> Result<ObjectInfo, StoreError> {
     if !url.key().is_empty() {
         match store.head(url) {
             Err(error) if error.kind == StoreErrorKind::NotFound => {}

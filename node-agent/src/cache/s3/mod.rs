@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use berth_agent_core::{PrepareError, is_standby};
 use berth_agent_protocol::LaunchTask;
-use berth_object_store::{Cancellation, Store, StoreError, StoreErrorKind};
+use berth_object_store::{CancellationToken, StoreClient, StoreError, StoreErrorKind};
 use berth_types::object_store::dataset::private_source;
 use berth_types::{AttemptEnd, Epoch, JobId, StoreUrl, UnixAccount};
 
@@ -71,7 +71,7 @@ pub(super) struct VersionCheck {
 /// One task's use of a dataset.
 struct S3Dataset<'a> {
     cache: &'a CacheStore,
-    store: Store,
+    store: StoreClient,
     url: StoreUrl,
     /// What the names of all versions for this user, account and endpoint begin with.
     scope: String,
@@ -184,7 +184,7 @@ impl<'a> S3Dataset<'a> {
         let source = private_source(&launch.user, source);
         Ok(Self {
             cache,
-            store: Store::open(&url, &credentials).map_err(PrepareError::job_error)?,
+            store: StoreClient::open(&url, &credentials).map_err(PrepareError::job_error)?,
             url,
             scope: format!("{PREFIX}{source}{VERSION_SEPARATOR}{origin}{VERSION_SEPARATOR}"),
             account,
@@ -268,7 +268,7 @@ impl<'a> S3Dataset<'a> {
 
     /// Cancels the store's requests when the time is up or the task ends.
     fn sync_within(&mut self, timeout: Duration) -> Result<String, SyncError> {
-        let cancellation = Cancellation::new();
+        let cancellation = CancellationToken::new();
         self.store = self.store.clone().with_cancellation(cancellation.clone());
         let task_mount = self.task_mount.to_owned();
         let began = Instant::now();

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use berth_object_store::{FileTransfer, Store, StoreError};
+use berth_object_store::{FileTransfer, StoreClient, StoreError};
 use berth_types::UnixAccount;
 
 use super::listing::DatasetListing;
@@ -51,7 +51,7 @@ pub(super) fn link_unchanged(
 }
 
 pub(super) fn download_missing(
-    store: &Store,
+    store: &StoreClient,
     listing: &DatasetListing,
     item: &Path,
 ) -> Result<(), StoreError> {
@@ -78,7 +78,7 @@ struct PendingFile {
     transfer: FileTransfer,
 }
 
-fn download_batch(store: &Store, mut batch: Vec<PendingFile>) -> Result<(), StoreError> {
+fn download_batch(store: &StoreClient, mut batch: Vec<PendingFile>) -> Result<(), StoreError> {
     let is_missing = |file: &PendingFile| !is_complete(&file.path, file.transfer.bytes);
     batch.retain(is_missing);
     let mut stalled_since = None;

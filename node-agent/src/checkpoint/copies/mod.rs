@@ -27,7 +27,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use berth_agent_core::AgentInput;
-use berth_object_store::Cancellation;
+use berth_object_store::CancellationToken;
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
 use berth_tls::{ConnectionInfo, MasterDialler, NodeAcceptor, PeerAuth};
@@ -69,7 +69,7 @@ pub(crate) struct CheckpointCopier {
     background_slot: Arc<Semaphore>,
     upload_slots: Semaphore,
     /// By the core's id. Apart from `transfers`, whose lock is held during I/O, because the event loop uses it.
-    uploads: Mutex<BTreeMap<u64, Cancellation>>,
+    uploads: Mutex<BTreeMap<u64, CancellationToken>>,
     transfers: Mutex<TransferState>,
     fetch_finished: Condvar,
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use berth_agent_core::AgentInput;
 use berth_agent_protocol::{DurableCopy, UploadFailure, UploadOrder};
-use berth_object_store::{Cancellation, Store, StoreErrorKind};
+use berth_object_store::{CancellationToken, StoreClient, StoreErrorKind};
 use berth_types::{
     CheckpointFile, CheckpointKey, CheckpointRecord, JobId, StoreAccess, StoreUrl, UnixAccount,
 };
@@ -34,8 +34,8 @@ pub(super) struct RecentOutage {
 /// Finds the account with whose rights an original is read. May block.
 pub(crate) type AccountLookup = Box<dyn FnOnce() -> Result<Option<UnixAccount>, String> + Send>;
 
-fn open_store(url: &StoreUrl, access: &StoreAccess) -> Result<Store, String> {
-    Store::open(url, &access.credentials()?).map_err(|error| error.to_string())
+fn open_store(url: &StoreUrl, access: &StoreAccess) -> Result<StoreClient, String> {
+    StoreClient::open(url, &access.credentials()?).map_err(|error| error.to_string())
 }
 
 impl CheckpointCopier {
@@ -46,7 +46,7 @@ impl CheckpointCopier {
         order: UploadOrder,
         owner: AccountLookup,
     ) {
-        let cancellation = Cancellation::new();
+        let cancellation = CancellationToken::new();
         self.uploads().insert(id, cancellation.clone());
         let copier = Arc::clone(self);
         tokio::spawn(async move {
@@ -86,7 +86,7 @@ impl CheckpointCopier {
         }
     }
 
-    fn uploads(&self) -> MutexGuard<'_, BTreeMap<u64, Cancellation>> {
+    fn uploads(&self) -> MutexGuard<'_, BTreeMap<u64, CancellationToken>> {
         self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -95,7 +95,7 @@ impl CheckpointCopier {
         &self,
         order: &UploadOrder,
         owner: AccountLookup,
-        cancellation: Cancellation,
+        cancellation: CancellationToken,
     ) -> Result<(), UploadFailure> {
         let UploadOrder { shard, target, .. } = order;
         let retryable = |reason: String| UploadFailure {

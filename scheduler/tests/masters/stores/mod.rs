@@ -8,7 +8,7 @@ use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use berth_object_store::{CheckpointManifest, Store};
+use berth_object_store::{CheckpointManifest, StoreClient};
 use berth_proto::v1;
 use berth_replica::object_store::SiteStore;
 use berth_types::cluster_version::RELEASE_0_5;
@@ -67,9 +67,9 @@ impl StoreCluster {
         until("the status changes", DEADLINE, poll).await.unwrap();
     }
 
-    fn store(&self) -> Store {
+    fn store(&self) -> StoreClient {
         let credentials = StoreAccess::site("").credentials().unwrap();
-        Store::open(&self.site.url, &credentials).unwrap()
+        StoreClient::open(&self.site.url, &credentials).unwrap()
     }
 
     fn job_dir(&self, user: &str, id: u64, submitted_ms: u64) -> StoreUrl {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use berth_testkit::fault_proxy::Fault;
+use berth_testkit::fault_proxy::ProxyFault;
 use berth_testkit::seaweed::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 use berth_tests::cluster::CliOutput;
 use berth_tests::{TestCluster, configure};
@@ -13,7 +13,7 @@ use crate::bucket::{TestBucket, assert_fails, enable_secrets, set_secret, url};
 use crate::harness::{block_until, run_as, single_master, wait_for_output};
 
 const SHIPPED_SCRIPT: &str = include_str!("../../../../deploy/fetch-dataset");
-const REVOKED: Fault = Fault::Refuse {
+const REVOKED: ProxyFault = ProxyFault::Refuse {
     status: 403,
     code: "InvalidAccessKeyId",
 };
@@ -195,7 +195,7 @@ async fn outage_is_bridged_by_own_copy_or_waited_out() {
     let file = job("set", "cat file");
     site.run("ada", &file).await;
     site.put("set/file", "new");
-    site.bucket.proxy.fail_from(0, Fault::Unavailable);
+    site.bucket.proxy.fail_from(0, ProxyFault::Unavailable);
     let adas = site.submit("ada", &file).await.ok().unwrap();
     let bobs = site.submit("bob", &file).await.ok().unwrap();
     let logs = site.result("ada", &adas).await;
@@ -223,7 +223,7 @@ async fn revoked_key_gets_no_cached_copy_even_in_a_later_outage() {
         site.release("ada", &id).await;
         assert_fails(&site.result("ada", &id).await, "InvalidAccessKeyId");
     }
-    site.bucket.proxy.fail_from(0, Fault::Unavailable);
+    site.bucket.proxy.fail_from(0, ProxyFault::Unavailable);
     let id = site.submit("ada", &file).await.ok().unwrap();
     site.wait_for_outage(&id).await;
 }

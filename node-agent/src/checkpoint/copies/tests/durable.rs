@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use berth_agent_protocol::{
     DurableCopy, ResumeSource, ShardHolder, TaskStores, UploadFailure, UploadOrder,
 };
-use berth_object_store::Store;
+use berth_object_store::StoreClient;
 use berth_types::{CheckpointShard, StoreAccess, StoreLocation, StoreUrl};
 
 use super::*;
@@ -50,12 +50,12 @@ fn upload(
         shard: shard.clone(),
         target: target(dir),
     };
-    node.upload(&order, Box::new(|| Ok(None)), Cancellation::new())
+    node.upload(&order, Box::new(|| Ok(None)), CancellationToken::new())
 }
 
 fn commit(dir: &Path, shards: u32) -> DurableCopy {
     let StoreLocation { url, access } = target(dir);
-    let store = Store::open(&url, &access.credentials().unwrap()).unwrap();
+    let store = StoreClient::open(&url, &access.credentials().unwrap()).unwrap();
     let record = store.commit_checkpoint(&url, shards).unwrap();
     DurableCopy { record, access }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use berth_object_store::MANIFEST_FILE;
 use berth_proto::v1;
-use berth_testkit::fault_proxy::{ERROR_DETAIL, Fault, FaultProxy};
+use berth_testkit::fault_proxy::{ERROR_DETAIL, FaultProxy, ProxyFault};
 use berth_tests::ClusterOptions;
 use berth_types::StoreUrl;
 use berth_types::durable::STORE_FAILED_EVENT;
@@ -70,7 +70,7 @@ impl FaultSweep {
         self.site.allow_steps(self.step);
     }
 
-    fn save_with(&mut self, fault: Fault) {
+    fn save_with(&mut self, fault: ProxyFault) {
         for (request, job) in self.jobs.iter().enumerate() {
             job.proxy.fail_nth(request, fault);
         }
@@ -79,7 +79,7 @@ impl FaultSweep {
 
     /// Stops each job's next upload at its request, where the previous checkpoint must still be the only one.
     fn hold_uploads(&mut self) {
-        self.save_with(Fault::Hold);
+        self.save_with(ProxyFault::Hold);
         for job in &self.jobs {
             block_until("a request is held", || job.proxy.is_holding());
             self.site.assert_committed(&job.durable);
@@ -104,7 +104,7 @@ impl FaultSweep {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_cuts_and_kills_at_every_request_tear_and_leak_nothing() {
     let mut sweep = FaultSweep::start(ClusterOptions::default()).await;
-    for fault in Fault::TRANSIENT {
+    for fault in ProxyFault::TRANSIENT {
         sweep.save_with(fault);
         sweep.verify().await;
     }
@@ -182,7 +182,9 @@ async fn parts_of_a_killed_agents_upload_are_removed() {
     let job = site
         .submit(&(bucket_job("package.py") + "env.SHARD_BYTES = '9000000'"))
         .await;
-    site.bucket.proxy.fail_matching("partNumber=2", Fault::Hold);
+    site.bucket
+        .proxy
+        .fail_matching("partNumber=2", ProxyFault::Hold);
     site.allow_steps(10);
     block_until("a part is held", || site.bucket.proxy.is_holding());
     for index in 0..2 {
@@ -224,7 +226,7 @@ async fn outage_stops_no_training_and_retention_spares_the_users_objects() {
             .unwrap();
     }
 
-    site.bucket.proxy.fail_from(0, Fault::Unavailable);
+    site.bucket.proxy.fail_from(0, ProxyFault::Unavailable);
     site.allow_steps(90);
     site.wait_registered(job, 90).await;
     for agent in &site.cluster.agents {

@@ -1,7 +1,7 @@
 //! Jobs resume from the bucket alone, and end with the weights of an undisturbed run.
 
 use berth_proto::v1::JobState;
-use berth_testkit::fault_proxy::Fault;
+use berth_testkit::fault_proxy::ProxyFault;
 use berth_tests::cluster::CliOutput;
 
 use super::{LAST_STEP, TrainingSite, USER, bucket_job, losing_nodes, site_job};
@@ -12,7 +12,7 @@ use crate::harness::{run_json, single_master, wait_for_output, wait_state};
 async fn train_beyond_the_store(site: &TrainingSite, jobs: &[u64], blocked_path: &str) {
     site.bucket
         .proxy
-        .fail_matching(&format!("step-30/{blocked_path}"), Fault::Unavailable);
+        .fail_matching(&format!("step-30/{blocked_path}"), ProxyFault::Unavailable);
     site.allow_steps(20);
     for job in jobs {
         site.wait_durable(*job, 20).await;

@@ -1,6 +1,6 @@
 //! Mistakes in a store's settings are refused before a job exists.
 
-use berth_testkit::fault_proxy::{ERROR_DETAIL, Fault, FaultProxy};
+use berth_testkit::fault_proxy::{ERROR_DETAIL, FaultProxy, ProxyFault};
 use berth_testkit::seaweed::BUCKET;
 
 use super::{TrainingSite, USER, bucket_job, site_job};
@@ -22,7 +22,7 @@ async fn wrong_bucket_endpoint_or_key_is_refused_but_an_outage_is_not() {
     };
     let web_server = FaultProxy::start(site.bucket.server.address());
     // SeaweedFS creates a bucket at its first write, so the proxy gives S3's answer.
-    let no_bucket = Fault::Refuse {
+    let no_bucket = ProxyFault::Refuse {
         status: 404,
         code: "NoSuchBucket",
     };
@@ -35,11 +35,11 @@ async fn wrong_bucket_endpoint_or_key_is_refused_but_an_outage_is_not() {
         let file = job(field, BUCKET);
         let misdirected = format!("{file}env.AWS_ENDPOINT_URL = '{}'", web_server.endpoint());
         for fault in [
-            Fault::Refuse {
+            ProxyFault::Refuse {
                 status: 404,
                 code: "",
             },
-            Fault::CutRequest,
+            ProxyFault::CutRequest,
         ] {
             web_server.fail_from(0, fault);
             assert_refused(&site, &misdirected, field, "endpoint").await;
@@ -55,7 +55,7 @@ async fn wrong_bucket_endpoint_or_key_is_refused_but_an_outage_is_not() {
     let include_finished = true;
     assert!(site.client.jobs(include_finished).await.unwrap().is_empty());
 
-    site.bucket.proxy.fail_from(0, Fault::Unavailable);
+    site.bucket.proxy.fail_from(0, ProxyFault::Unavailable);
     site.submit(&bucket_job("package.py")).await;
     site.finish().await;
 }
