@@ -254,7 +254,8 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         root.ok_or_report("policy", result)
     });
     let default = ReplicaConfig::default();
-    let object_store = object_store::read(root.table("object_store"), tls_dir.as_deref());
+    let pools = pools::read(root.tables("pools"));
+    let object_store = object_store::read(root.table("object_store"), tls_dir.as_deref(), &pools);
     let config = MasterConfig {
         join: root.flag("join").unwrap_or(false),
         metrics: metrics.and_then(|text| root.ok_or_report("metrics", metrics_address(&text))),
@@ -275,7 +276,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
             .unwrap_or(default.check_every),
         timeouts: read_timeouts(root.table("timeouts")),
         masters: read_masters(root.tables("masters"), has_tls),
-        pools: pools::read(root.tables("pools")),
+        pools,
         users: users::read(root),
         notifications: notifications::read(root.table("messages")),
         health: health::read(root.table("health")),

@@ -2,12 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{StoreAccess, StoreOwner};
-
 /// Maximum number of users that a node can be restricted to.
 pub const MAX_NODE_USERS: usize = 16;
-/// In `object_store.trusted_users`, stands for everybody.
-pub const ANY_USER: &str = "*";
 
 /// Optional features of an agent, beyond starting a program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -45,7 +41,7 @@ pub struct NodeAdmission {
     /// The [selectors](crate::pods::PodRef::selector) that the node matches, ascending.
     #[serde(default)]
     pub pod_selectors: Vec<u64>,
-    /// The site has a store whose keys the node's users may not have. The leader sets this at registration.
+    /// The site has a store whose keys the node may not have. The leader sets this at registration.
     #[serde(default)]
     pub untrusted: bool,
 }
@@ -78,22 +74,7 @@ impl NodeAdmission {
         self.users == other.users
             && self.capabilities == other.capabilities
             && self.only_pods == other.only_pods
-    }
-
-    /// True if the node may be given these keys. One that is restricted to some users gets their own. It gets the site's
-    /// only if all of them are trusted, since their tasks share the agent's account.
-    pub fn may_use_store(&self, access: &StoreAccess, trusted_users: &[String]) -> bool {
-        let is_trusted = |user: &String| {
-            user != PODS_ONLY_USER
-                && trusted_users
-                    .iter()
-                    .any(|name| name == user || name == ANY_USER)
-        };
-        let is_entitled = match access.owner {
-            StoreOwner::User => self.users.is_empty() || self.users.contains(&access.user),
-            StoreOwner::Site => self.users.iter().all(is_trusted),
-        };
-        self.capabilities.object_store && is_entitled
+            && self.untrusted == other.untrusted
     }
 
     /// True if the node passes this user's `s3://` datasets to its operator's program.
@@ -139,7 +120,7 @@ impl NodeAdmission {
             Some("the agent is too old for object stores")
         } else if needs.site_store && self.untrusted {
             Some(
-                "the job's checkpoint is in the site's store, and the agent's user is not in `object_store.trusted_users`",
+                "the job's checkpoint is in the site's store, and the node is not in `object_store.trusted_nodes`",
             )
         } else if required.s3_datasets && !supported.s3_datasets && !supported.datasets {
             Some("the agent is too old for s3:// datasets, or `store.s3_datasets` is off")

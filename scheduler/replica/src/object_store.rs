@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use berth_planner::policy::is_pool_node_name;
 use berth_state::{Job, State};
 use berth_template::JobInstance;
+use berth_types::admission::PODS_ONLY_USER;
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::object_store::{bucket_suffix, job_dir_url, setting};
 use berth_types::{
-    CheckpointKey, CheckpointRecord, Epoch, JobId, JobSpec, NodeAdmission, SealedSecret,
-    StoreAccess, StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
+    CheckpointKey, CheckpointRecord, Epoch, JobId, JobSpec, NodeSpec, SealedSecret, StoreAccess,
+    StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
 };
 
 /// The site's store, without its credentials.
@@ -20,11 +22,26 @@ pub struct SiteStore {
     pub checkpoints: bool,
     /// How long a job's objects stay after its end.
     pub retention_ms: u64,
-    /// The nodes that these users run get its keys too.
-    pub trusted_users: Vec<String>,
+    /// The nodes that get its keys: names, or prefixes followed by `*`.
+    pub trusted_nodes: Vec<String>,
+    /// The nodes that these pools launch get them too.
+    pub trusted_pools: Vec<String>,
 }
 
 impl SiteStore {
+    /// Only the name counts, which a certificate proves. An agent chooses its own users and labels, the pool's included.
+    fn trusts(&self, node: &str) -> bool {
+        let is_match = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => node.starts_with(prefix),
+            None => pattern == node,
+        };
+        self.trusted_nodes.iter().any(is_match)
+            || self
+                .trusted_pools
+                .iter()
+                .any(|pool| is_pool_node_name(pool, node))
+    }
+
     /// `checkpoints/USER`. A name of more or less than one segment would overlap with other users' directories.
     pub fn checkpoint_root(&self, user: &str) -> Result<StoreUrl, StoreUrlError> {
         if user.is_empty() || user.contains('/') {
@@ -166,9 +183,15 @@ fn expanded_dir(state: &State, job: &Job) -> String {
 }
 
 /// True if the node may be given the keys of `access`.
-pub fn may_use_store(site: Option<&SiteStore>, node: &NodeAdmission, access: &StoreAccess) -> bool {
-    let trusted_users = site.map(|site| site.trusted_users.as_slice());
-    node.may_use_store(access, trusted_users.unwrap_or_default())
+pub fn may_use_store(site: Option<&SiteStore>, node: &NodeSpec, access: &StoreAccess) -> bool {
+    let users = &node.admission.users;
+    let is_entitled = match access.owner {
+        StoreOwner::User => users.is_empty() || users.contains(&access.user),
+        StoreOwner::Site => {
+            *users != [PODS_ONLY_USER] && site.is_some_and(|site| site.trusts(&node.name))
+        }
+    };
+    node.admission.capabilities.object_store && is_entitled
 }
 
 /// The access to a checkpoint's URL. It is the site's only under the user's own directory in the site's store, and never
@@ -271,14 +294,64 @@ mod tests {
         }
     }
 
-    #[test]
-    fn site_keys_open_only_the_users_own_checkpoints() {
-        let site = SiteStore {
+    fn site() -> SiteStore {
+        SiteStore {
             url: url("s3://site"),
             checkpoints: true,
             retention_ms: 1,
-            trusted_users: Vec::new(),
+            trusted_nodes: vec!["head".into(), "gpu-*".into()],
+            trusted_pools: vec!["burst".into()],
+        }
+    }
+
+    fn node(name: &str) -> NodeSpec {
+        let mut node = NodeSpec {
+            name: name.into(),
+            ..NodeSpec::default()
         };
+        node.admission.capabilities.object_store = true;
+        node
+    }
+
+    #[test]
+    fn site_keys_go_by_a_nodes_name_whatever_its_agent_reports() {
+        let gets_keys =
+            |node: &NodeSpec| may_use_store(Some(&site()), node, &StoreAccess::site("ada"));
+        for (name, expected) in [
+            ("head", true),
+            ("gpu-07", true),
+            ("burst-3", true),
+            ("desk", false),
+            ("head2", false),
+            ("my-gpu-07", false),
+            ("burst-desk", false),
+        ] {
+            let mut node = node(name);
+            node.labels.insert("pool".into(), "burst".into());
+            assert_eq!(gets_keys(&node), expected, "{name}");
+            node.admission.users = vec!["ada".into()];
+            assert_eq!(gets_keys(&node), expected, "{name}");
+            node.admission.users = vec![PODS_ONLY_USER.into()];
+            assert!(!gets_keys(&node), "{name}");
+        }
+    }
+
+    #[test]
+    fn user_keys_go_to_current_agents_that_accept_the_user() {
+        let access = user_access(&job_of_ada(), &url("s3://lab"), []);
+        let mut node = node("desk");
+        assert!(may_use_store(None, &node, &access));
+        node.admission.users.push("eve".into());
+        assert!(!may_use_store(None, &node, &access));
+        node.admission.users.push("ada".into());
+        assert!(may_use_store(None, &node, &access));
+        node.admission.capabilities.object_store = false;
+        assert!(!may_use_store(None, &node, &access));
+    }
+
+    #[test]
+    fn site_keys_open_only_the_users_own_checkpoints() {
+        let site = site();
         for (dir, key, owner) in [
             ("", "checkpoints/ada/job-1-2", StoreOwner::Site),
             ("s3://lab", "checkpoints/ada", StoreOwner::Site),

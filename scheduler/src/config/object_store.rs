@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use berth_config::ConfigSection;
 use berth_replica::object_store::SiteStore;
-use berth_types::admission::ANY_USER;
+use berth_tls::NamePattern;
 use berth_types::object_store::setting;
-use berth_types::{SecretValue, StoreAccess, StoreCredentials, StoreUrl, TaskSecret};
+use berth_types::{AccessRole, SecretValue, StoreAccess, StoreCredentials, StoreUrl, TaskSecret};
 
+use super::PoolSettings;
+
+const TRUST_HINT: &str = "name the nodes that may read every user's objects, such as [\"head\", \"gpu-*\"], or [] for only those of pools";
 const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// In `allowed_endpoints`, stands for a store that names no endpoint.
 const AWS: &str = "aws";
@@ -43,26 +46,42 @@ pub(super) fn read_url(section: &mut ConfigSection<'_>) -> Option<StoreUrl> {
     section.ok_or_report("url", parsed)
 }
 
-pub(super) fn read(mut section: ConfigSection<'_>, tls_dir: Option<&Path>) -> ObjectStoreConfig {
+pub(super) fn read(
+    mut section: ConfigSection<'_>,
+    tls_dir: Option<&Path>,
+    pools: &[PoolSettings],
+) -> ObjectStoreConfig {
     let url = read_url(&mut section);
     let checkpoints = section.flag("checkpoints").unwrap_or(true);
     let retention_ms = super::ms(section.duration("retention").unwrap_or(DEFAULT_RETENTION));
     if retention_ms == 0 {
         section.add_error("retention", "zero", "such as \"7d\"");
     }
-    let trusted_users = match section.texts("trusted_users") {
-        Some(users) => users,
-        // Without TLS all nodes are on this machine, and nothing proves who runs one.
-        None if tls_dir.is_none() => vec![ANY_USER.to_owned()],
-        None => Vec::new(),
+    let trusted_nodes = match section.texts("trusted_nodes") {
+        Some(patterns) => patterns,
+        // Without TLS, only this machine's admins can run an agent.
+        None if tls_dir.is_none() => vec!["*".to_owned()],
+        None => {
+            // Any default would either give the keys away, or silently save nothing.
+            if url.is_some() {
+                section.report_missing("trusted_nodes", TRUST_HINT);
+            }
+            Vec::new()
+        }
     };
+    for (index, pattern) in trusted_nodes.iter().enumerate() {
+        if let Err(problem) = NamePattern::parse(AccessRole::Node, pattern) {
+            section.add_error(&format!("trusted_nodes[{index}]"), problem, TRUST_HINT);
+        }
+    }
     let connection = StoreConnection::read(&mut section, url.as_ref());
     let config = ObjectStoreConfig {
         site: url.map(|url| SiteStore {
             url,
             checkpoints,
             retention_ms,
-            trusted_users,
+            trusted_nodes,
+            trusted_pools: pools.iter().map(|pool| pool.config.name.clone()).collect(),
         }),
         connection,
         allowed_endpoints: section.texts("allowed_endpoints"),

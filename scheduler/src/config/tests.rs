@@ -281,6 +281,7 @@ fn object_store_errors_name_their_key() {
     for (keys, field) in [
         ("url = 'gs://lab'", "url"),
         ("region = 'eu-west-1'", "url"),
+        ("trusted_nodes = ['gpu-*', '*-a100']", "trusted_nodes[1]"),
         ("url = 's3://lab'\nendpoint = 'store:9000'", "endpoint"),
         ("allowed_endpoints = ['aws', '*']", "allowed_endpoints[1]"),
     ] {
@@ -288,6 +289,19 @@ fn object_store_errors_name_their_key() {
         assert_eq!(errors.len(), 1, "{errors:?}");
         assert_eq!(errors[0].0, format!("object_store.{field}"));
     }
+}
+
+#[test]
+fn store_of_a_cluster_with_certificates_needs_its_trusted_nodes() {
+    let text = format!("tls_dir = '/tls'\n{VALID}[object_store]\nurl = 's3://lab'\n");
+    assert_eq!(validation_errors(&text)[0].0, "object_store.trusted_nodes");
+
+    let pool = "[[pools]]\nname = 'big'\nmin_nodes = 1\nmax_nodes = 1\nscale_up = '/up'\nscale_down = '/down'\n\
+                cpus = 8\nmemory = '64GiB'";
+    let config = parse(&format!("{text}trusted_nodes = []\n{pool}")).unwrap();
+    let site = config.object_store.site.unwrap();
+    assert!(site.trusted_nodes.is_empty());
+    assert_eq!(site.trusted_pools, ["big"]);
 }
 
 #[test]

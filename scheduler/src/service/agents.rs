@@ -48,7 +48,7 @@ impl v1::agents_server::Agents for AgentsService {
         let node = hello.spec.name.clone();
         // A node that accepts only certain users' jobs is treated as run by a user.
         let is_personal = !hello.spec.admission.users.is_empty();
-        let mut stores = SessionStores::new(hello.spec.admission.clone());
+        let mut stores = SessionStores::new(NodeSpec::clone(&hello.spec));
         let (datasets, updates) = watch::channel(None);
         let capabilities = hello.spec.admission.capabilities;
         if capabilities.datasets || capabilities.s3_datasets {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_agent_protocol::{Directive, TaskStores};
 use berth_replica::object_store::may_use_store;
-use berth_types::{NodeAdmission, StoreAccess, StoreLocation, StoreOwner};
+use berth_types::{NodeSpec, StoreAccess, StoreLocation, StoreOwner};
 
 use super::secrets::{load_keys_for_tasks, missing_key};
 use crate::shared::MasterContext;
@@ -37,15 +37,15 @@ pub(crate) fn unseal(shared: &MasterContext, sealed: &StoreAccess) -> Result<Sto
 
 /// Fills in the directives of one agent's session.
 pub(super) struct SessionStores {
-    admission: NodeAdmission,
+    node: NodeSpec,
     sent_site: Option<StoreAccess>,
     site_due: Instant,
 }
 
 impl SessionStores {
-    pub(super) fn new(admission: NodeAdmission) -> Self {
+    pub(super) fn new(node: NodeSpec) -> Self {
         Self {
-            admission,
+            node,
             sent_site: None,
             site_due: Instant::now(),
         }
@@ -57,9 +57,9 @@ impl SessionStores {
     }
 
     fn unseal_or_deny(&self, shared: &MasterContext, access: &mut StoreAccess) {
-        if !may_use_store(shared.object_store.site.as_ref(), &self.admission, access) {
+        if !may_use_store(shared.object_store.site.as_ref(), &self.node, access) {
             access.deny(
-                "the node gets no keys for this store, since its agent is too old, or is run by a user who is not in `object_store.trusted_users`"
+                "the node gets no keys for this store, since its agent is too old, or it is not in `object_store.trusted_nodes`"
                     .to_owned(),
             );
             return;
@@ -74,7 +74,7 @@ impl SessionStores {
         let site = shared.object_store.site.as_ref()?;
         let mut access = StoreAccess::site("");
         let now = Instant::now();
-        if now < self.site_due || !may_use_store(Some(site), &self.admission, &access) {
+        if now < self.site_due || !may_use_store(Some(site), &self.node, &access) {
             return None;
         }
         self.site_due = now + SITE_REFRESH;

@@ -171,7 +171,7 @@ fn bare_value(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{NodeAdmission, SecretValue};
+    use crate::SecretValue;
 
     fn access(settings: &[(&str, &str)]) -> StoreAccess {
         let mut access = StoreAccess::default();
@@ -209,33 +209,6 @@ mod tests {
             let credentials = access(&[("AWS_CA_BUNDLE", saved)]).credentials();
             assert_eq!(credentials.expect("anonymous").ca_pem, expected);
         }
-    }
-
-    #[test]
-    fn personal_node_gets_its_users_keys_and_the_sites_if_trusted() {
-        let of_user = |user: &str| StoreAccess {
-            user: user.to_owned(),
-            ..StoreAccess::default()
-        };
-        let accesses = [StoreAccess::site("ada"), of_user("bob"), of_user("ada")];
-        let allowed = |node: &NodeAdmission| {
-            accesses
-                .each_ref()
-                .map(|access| node.may_use_store(access, &[]))
-        };
-        let mut node = NodeAdmission::default();
-        assert_eq!(allowed(&node), [false; 3]);
-        node.capabilities.object_store = true;
-        assert_eq!(allowed(&node), [true; 3]);
-        node.users.push("ada".to_owned());
-        assert_eq!(allowed(&node), [false, false, true]);
-
-        let trusted = ["ada".to_owned()];
-        assert!(node.may_use_store(&accesses[0], &trusted));
-        assert!(!node.may_use_store(&accesses[1], &trusted));
-        node.users.push("eve".to_owned());
-        assert!(!node.may_use_store(&accesses[0], &trusted));
-        assert!(node.may_use_store(&accesses[0], &["*".to_owned()]));
     }
 
     #[test]

@@ -31,7 +31,7 @@ use berth_state::{Job, Node, State};
 
 /// The exit code recorded for a task whose process never started, or has vanished.
 pub(super) const NO_EXIT_CODE: i32 = -1;
-const UNRESUMABLE_REASON: &str = "the node cannot fetch its checkpoint, since its agent is too old, or is run by a user who is not in `object_store.trusted_users`";
+const UNRESUMABLE_REASON: &str = "the node cannot fetch its checkpoint, since its agent is too old, or it is not in `object_store.trusted_nodes`";
 
 impl Leader<'_> {
     /// Recomputes the pending directives of all dirty nodes.

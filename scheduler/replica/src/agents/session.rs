@@ -18,6 +18,7 @@ use super::readiness::ProbeOutcome;
 use super::standbys::SentStandby;
 use super::task_validity::is_abandoned;
 use crate::leader::Leader;
+use crate::object_store::may_use_store;
 use crate::{Effect, Replica};
 
 /// One agent connection, and what has been sent over it.
@@ -280,9 +281,7 @@ impl Leader<'_> {
         let mut spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
         if let Some(site) = &self.config.site_store
             && spec.admission.capabilities.object_store
-            && !spec
-                .admission
-                .may_use_store(&StoreAccess::site(""), &site.trusted_users)
+            && !may_use_store(Some(site), &spec, &StoreAccess::site(""))
         {
             Arc::make_mut(&mut spec).admission.untrusted = true;
         }

@@ -98,8 +98,7 @@ impl Leader<'_> {
 
     fn begin_save(&mut self, node: &Node, mut tried: BTreeSet<NodeId>) -> OutputSave {
         let site = self.config.site_store.as_ref();
-        let has_store =
-            site.is_some() && may_use_store(site, &node.spec.admission, &StoreAccess::site(""));
+        let has_store = site.is_some() && may_use_store(site, &node.spec, &StoreAccess::site(""));
         let holder = if has_store {
             None
         } else {

@@ -92,7 +92,8 @@ impl StoreFixture {
             url: StoreUrl::parse("s3://site").unwrap(),
             checkpoints: true,
             retention_ms: 0,
-            trusted_users: Vec::new(),
+            trusted_nodes: vec!["n*".to_owned()],
+            trusted_pools: Vec::new(),
         });
         let state = cluster.state().clone();
         cluster.restart_from(&state, 1);

@@ -39,7 +39,8 @@ impl StoreCluster {
             url: StoreUrl::parse(dir.path().join("store").to_str().unwrap()).unwrap(),
             checkpoints: true,
             retention_ms,
-            trusted_users: Vec::new(),
+            trusted_nodes: vec!["*".to_owned()],
+            trusted_pools: Vec::new(),
         };
         let mut config = configs(dir.path(), &free_ports(1)).remove(0);
         config.object_store.site = Some(site.clone());

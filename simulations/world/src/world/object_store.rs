@@ -122,7 +122,8 @@ impl ChaosSim<'_> {
                 url: StoreUrl::parse("s3://site/berth").expect("the URL is valid"),
                 checkpoints: true,
                 retention_ms: 7 * 86_400_000,
-                trusted_users: Vec::new(),
+                trusted_nodes: vec!["*".to_owned()],
+                trusted_pools: Vec::new(),
             });
         }
         for (number, job) in self

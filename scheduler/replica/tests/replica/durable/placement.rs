@@ -21,9 +21,9 @@ fn with_keyless_nodes() -> StoreFixture {
         fixture.advance(1);
     }
     fixture.cluster.add_node(700);
+    // It reports the same as the trusted nodes do.
     let mut personal = node("desk");
     personal.admission.capabilities.object_store = true;
-    personal.admission.users.push("ada".into());
     fixture
         .cluster
         .connect_as(800, personal, FIRST_BOOT, Vec::new());
