@@ -127,6 +127,8 @@ pub struct MasterConfig {
     pub check_every: u64,
     /// Elastic node pools.
     pub pools: Vec<PoolSettings>,
+    /// Whether a pool's node saves its logs and results before it is terminated.
+    pub save_pool_outputs: bool,
     /// Accounts, secrets, uploads and the audit log.
     pub users: UsersConfig,
     pub notifications: NotificationConfig,
@@ -225,6 +227,7 @@ impl MasterConfig {
             starts_live: berth_policy::guard::fallback_for(&self.policy).is_some(),
             pools: self.pools.iter().map(|pool| pool.config.clone()).collect(),
             health: self.health.clone(),
+            save_pool_outputs: self.save_pool_outputs,
             site_store: self.object_store.site.clone(),
             ..ReplicaConfig::default()
         }
@@ -283,6 +286,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         history: HistoryRetention::read(root.table("history")),
         backups: backups::read(root.table("backups"), &object_store),
         object_store,
+        save_pool_outputs: root.flag("save_pool_outputs").unwrap_or(true),
         train_at: root
             .non_empty_text("train_at")
             .and_then(|text| root.ok_or_report("train_at", time_of_day(&text))),

@@ -21,6 +21,8 @@ const MIN_SWEEP_INTERVAL_MS: u64 = 1_000;
 const VERDICT_LIFETIME: Duration = Duration::from_secs(5);
 const LOSS_WARNING: &str = "logs and results on a pool's node are deleted when the pool scales down, since the cluster has \
     neither an `[object_store]` nor a permanent node to take them";
+const DISABLED_WARNING: &str = "logs and results on a pool's node are deleted when the pool scales down, since the cluster has \
+    `save_pool_outputs = false`";
 
 /// Blocks.
 pub(crate) fn site_archives(
@@ -64,6 +66,7 @@ pub(crate) async fn expire(shared: &MasterContext) {
 pub(crate) struct OutputLossCheck {
     /// A pool may scale down, and the site has no store.
     applies: bool,
+    saves_outputs: bool,
     pools: Vec<String>,
     last: Mutex<Option<LossVerdict>>,
 }
@@ -80,6 +83,7 @@ impl OutputLossCheck {
         Self {
             applies: config.object_store.site.is_none()
                 && pools().any(|pool| pool.min_nodes < pool.max_nodes),
+            saves_outputs: config.save_pool_outputs,
             pools: pools().map(|pool| pool.name.clone()).collect(),
             last: Mutex::default(),
         }
@@ -95,6 +99,9 @@ impl OutputLossCheck {
 
     /// Empty if there is nothing to warn of.
     pub(crate) async fn warning(&self, shared: &MasterContext) -> String {
+        if !self.saves_outputs {
+            return DISABLED_WARNING.to_owned();
+        }
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(last) = last
             && last.at.elapsed() < VERDICT_LIFETIME
@@ -144,6 +151,7 @@ mod tests {
     fn loss_concerns_a_job_with_an_output_file_only_if_it_has_results() {
         let mut check = OutputLossCheck {
             applies: true,
+            saves_outputs: true,
             pools: Vec::new(),
             last: Mutex::default(),
         };

@@ -64,6 +64,8 @@ pub struct ReplicaConfig {
     pub plan_limits: PlanLimits,
     /// Autoscaled node pools.
     pub pools: Vec<PoolConfig>,
+    /// Whether a pool's node saves its logs and results before it is terminated.
+    pub save_pool_outputs: bool,
     /// Which health warnings take hardware out of service, and which are ignored.
     pub health: HealthRules,
     pub site_store: Option<SiteStore>,
@@ -110,6 +112,7 @@ impl Default for ReplicaConfig {
                 ..PlanLimits::default()
             },
             pools: Vec::new(),
+            save_pool_outputs: true,
             health: HealthRules::default(),
             site_store: None,
         }

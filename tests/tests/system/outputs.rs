@@ -103,6 +103,19 @@ async fn loss_is_announced_and_admitted_without_a_destination() {
     .await;
 }
 
+#[tokio::test]
+async fn permanent_node_takes_nothing_if_saving_is_off() {
+    let mut cluster = prepare_pool(1).await;
+    configure(&cluster.masters[&1].config, "save_pool_outputs = false").unwrap();
+    cluster.start_all().await.unwrap();
+    run(
+        &cluster,
+        "run_jobs; grep save_pool_outputs warnings; lose_pool",
+    )
+    .await;
+    run(&cluster, "says 'was terminated by its pool' berth logs 1").await;
+}
+
 mod object_store {
     use berth_testkit::fault_proxy::ProxyFault;
 

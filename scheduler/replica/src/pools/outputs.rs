@@ -67,7 +67,7 @@ impl OutputSave {
 impl Leader<'_> {
     pub(super) fn save_outputs(&mut self) {
         let state = self.state;
-        if state.cluster_version < RELEASE_0_5 {
+        if state.cluster_version < RELEASE_0_5 || !self.config.save_pool_outputs {
             return;
         }
         let mut earlier = std::mem::take(&mut self.pools.outputs.0);
