@@ -47,7 +47,11 @@ pub(crate) async fn expire(shared: &MasterContext) {
         Duration::from_millis(MIN_SWEEP_INTERVAL_MS.max(retention_ms / SWEEPS_PER_RETENTION));
     let mut leader = shared.leader.clone();
     while leader.wait_for(|leader| leader.is_self).await.is_ok() {
-        let Ok(epochs) = shared.current_state().await.map(|state| state.own_epochs()) else {
+        let Ok(epochs) = shared
+            .current_state()
+            .await
+            .map(|state| state.expiring_epochs())
+        else {
             tokio::time::sleep(Duration::from_millis(MIN_SWEEP_INTERVAL_MS)).await;
             continue;
         };

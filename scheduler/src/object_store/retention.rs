@@ -2,7 +2,7 @@
 //!
 //! A directory goes only if the history has its job, with the same user and submission time. So the jobs of another
 //! cluster stay, as do those that a restore or `history.keep` has removed from the history. In a directory, only the
-//! steps of [`State::own_epochs`] go.
+//! steps of [`State::expiring_epochs`] go.
 //!
 //! The job's end and the last write in its directory must both be `retention` ago. While a job needs a
 //! directory, a marker there is rewritten, which other clusters and restored ones see too.
@@ -99,7 +99,7 @@ impl CheckpointSweep<'_> {
         let Ok(state) = self.shared.current_state().await else {
             return Ok(());
         };
-        let epochs = state.own_epochs();
+        let epochs = state.expiring_epochs();
         let scan = tokio::task::spawn_blocking(move || dirs_in_use(&state));
         let in_use = scan.await.map_err(worker_error)?;
         let cutoff_ms = self.cutoff_ms;

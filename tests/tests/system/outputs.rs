@@ -116,6 +116,31 @@ async fn permanent_node_takes_nothing_if_saving_is_off() {
     run(&cluster, "says 'was terminated by its pool' berth logs 1").await;
 }
 
+#[tokio::test]
+async fn outputs_and_checkpoints_from_before_a_restore_expire() {
+    let mut cluster = prepare(1, 2, "fifo").await;
+    add_directory_store(&cluster);
+    cluster.start_all().await.unwrap();
+    run(&cluster, "run_jobs; eventually has_saved 8").await;
+    run(
+        &cluster,
+        "eventually says job.checkpoint_durable berth events -o json; berth backup before.backup",
+    )
+    .await;
+    cluster.stop_master(1).await.unwrap();
+
+    let master = &cluster.masters[&1];
+    std::fs::remove_dir_all(&master.data_dir).unwrap();
+    configure(&master.config, "object_store.retention = '2s'").unwrap();
+    let restore = format!(
+        "berth restore before.backup --data-dir {:?} --id 1 --address {}",
+        master.data_dir, master.address
+    );
+    run(&cluster, &restore).await;
+    cluster.start_all().await.unwrap();
+    run(&cluster, "eventually has_expired").await;
+}
+
 mod object_store {
     use berth_testkit::fault_proxy::ProxyFault;
 

@@ -61,6 +61,10 @@ has_saved() {
     test "$(find . -name '*.saved' | wc -l)" = "$1"
 }
 
+has_expired() {
+    test -z "$(find store -path '*/epoch-*' -type f)"
+}
+
 is_pool_down() {
     ! compgen -G 'pool/burst-*/pid' && ! berth nodes | grep burst- | grep -vi lost
 }

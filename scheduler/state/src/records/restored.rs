@@ -198,6 +198,12 @@ impl State {
             ..=Epoch(self.epoch_floor.saturating_add(EPOCH_BUMP))
     }
 
+    /// The epochs whose objects this cluster deletes after their retention. If the cluster that it was restored from
+    /// still runs, that would delete the same ones.
+    pub fn expiring_epochs(&self) -> RangeInclusive<Epoch> {
+        Epoch(1)..=*self.own_epochs().end()
+    }
+
     /// True if the lost cluster may have started this attempt after the backup, and it has not ended since.
     pub fn may_be_orphan(&self, id: JobId, epoch: Epoch) -> bool {
         let was_restored = self.restored.first_job > 0;
