@@ -34,7 +34,7 @@ pub use list::{
 pub use models::resolve_gpu_models;
 pub use pods::pod_work;
 pub use queues::{node_reservations, queue_views};
-pub use reason::{blocked_reason, lost_node_reason, store_reason};
+pub use reason::{blocked_reason, lost_node_reason, store_outage_text, store_reason};
 pub use services::routes;
 pub use teams::{site_config, team_usage, team_views};
 pub use uploads::{importers, pending_imports, referenced_uploads};

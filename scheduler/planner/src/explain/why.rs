@@ -208,6 +208,9 @@ impl<'a> PendingJobExplainer<'a> {
             };
             return format!("`berth release {}`{by_whom}", job.label());
         }
+        if !job.is_outside_queue() && query::store_outage_text(self.state, job).is_some() {
+            return "a store that answers and accepts the keys; Berth keeps trying".to_owned();
+        }
         if job.spec.unpinned_image().is_some() {
             return "a node that has imported its image".to_owned();
         }

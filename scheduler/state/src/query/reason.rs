@@ -143,9 +143,8 @@ pub fn blocked_reason(state: &State, job: &Job) -> Option<(&'static str, String)
         );
         return Some(("BadConstraints", text));
     }
-    if job.not_before_ms > state.time_ms && state.lacks_listing(job) {
-        let text = "the cluster was restored, and its checkpoints cannot be listed yet";
-        return Some(("StoreUnavailable", text.to_owned()));
+    if let Some(text) = store_outage_text(state, job) {
+        return Some(("StoreUnavailable", text));
     }
     if job.spec.unpinned_image().is_some() {
         let text = match super::importers(state, &job.spec).next() {
@@ -166,6 +165,24 @@ pub fn blocked_reason(state: &State, job: &Job) -> Option<(&'static str, String)
         text += &format!("; at most {} may run at a time", array.limit);
     }
     Some(("JobArrayTaskLimit", text))
+}
+
+/// Returns the store's error, if the job pauses because of one. Only its owner and admins may see that.
+pub fn store_outage_text(state: &State, job: &Job) -> Option<String> {
+    if job.not_before_ms <= state.time_ms {
+        return None;
+    }
+    if state.lacks_listing(job) {
+        let error = &state.job_stores.get(&job.id)?.error;
+        return Some(format!(
+            "the cluster was restored, and its checkpoints cannot be listed yet: {error}"
+        ));
+    }
+    let end = &job.past.last()?.end;
+    match end {
+        AttemptEnd::NotStarted { reason } if end.is_store_outage() => Some(reason.clone()),
+        _ => None,
+    }
 }
 
 fn dependency_text(state: &State, job: &Job) -> String {

@@ -1,6 +1,8 @@
 //! Where the next attempt finds its checkpoint, also after a restore.
 
+use berth_api::{Request, Response};
 use berth_state::State;
+use berth_types::AttemptEnd;
 
 use super::*;
 use crate::cluster::{RESTORE_ID_GAP, exit, terminated};
@@ -22,6 +24,16 @@ impl StoreFixture {
 
     fn resumed_step(&mut self) -> Option<u64> {
         self.cluster.job(JOB).attempt.unwrap().resumed_step
+    }
+
+    #[track_caller]
+    fn assert_explains_outage(&mut self) {
+        assert_eq!(self.cluster.job(JOB).reason, "StoreUnavailable");
+        let Response::Why(why) = self.cluster.call(Request::Why { job: JOB }) else {
+            panic!("no explanation");
+        };
+        assert!(why.text.contains(&outage().reason), "{}", why.text);
+        assert!(why.unblock.contains("store"), "{}", why.unblock);
     }
 
     /// Restores a backup, after the job's tasks have vanished.
@@ -124,7 +136,7 @@ fn restored_job_waits_for_the_listing_and_resumes_from_it() {
         StoreOperation::List { .. }
     ));
     fixture.advance(2);
-    assert_eq!(fixture.cluster.job(JOB).reason, "StoreUnavailable");
+    fixture.assert_explains_outage();
     assert!(fixture.take_launches().is_empty() && fixture.take_orders(0).is_empty());
 
     fixture.advance(20);
@@ -137,6 +149,24 @@ fn restored_job_waits_for_the_listing_and_resumes_from_it() {
     assert_eq!(fixture.resumed_step(), Some(90));
     assert_eq!(fixture.store().checkpoints, [newest]);
     assert!(fixture.take_orders(0).is_empty(), "step 20 is outdated");
+}
+
+#[test]
+fn why_shows_the_store_error_that_a_node_has_met() {
+    let mut fixture = StoreFixture::start(spec(1));
+    fixture.report_all(exit(1));
+    let key = fixture.last_launch().key;
+    let node = fixture.cluster.job(JOB).attempt.unwrap().tasks[0]
+        .placement
+        .node;
+    let TaskInventory::Ended(mut fault) = exit(-1) else {
+        panic!("no exit");
+    };
+    fault.node_fault = true;
+    fault.reason = format!("{}: {}", AttemptEnd::STORE_OUTAGE, outage().reason);
+    fixture.send_from(node, TaskEvent::State(key, TaskInventory::Ended(fault)));
+    fixture.advance(2);
+    fixture.assert_explains_outage();
 }
 
 #[test]
