@@ -11,6 +11,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
+use crate::error::{StoreError, StoreErrorKind};
+
 /// Also accepts a certificate that is itself in the bundle. `openssl req -x509` marks a self-signed one as a CA,
 /// which rustls refuses from a server.
 #[derive(Debug)]
@@ -98,7 +100,19 @@ impl ServerCertVerifier for BundleVerifier {
 
 pub(super) const CA_HINT: &str = "give the certificate of the store's CA: `berth secret set AWS_CA_BUNDLE --from-file ca.pem`, or the site's `ca_file`";
 
-pub(super) fn certificate_hint(problem: &CertificateError) -> &'static str {
+const SELF_SIGNED_HINT: &str = "trust that very certificate: `berth secret set AWS_CA_BUNDLE --from-file cert.pem`, or the site's `ca_file`";
+
+pub(super) fn certificate_error(problem: &CertificateError) -> StoreError {
+    // rustls has no variant for this error of webpki's, and does not export its type.
+    if format!("{problem:?}").contains("CaUsedAsEndEntity") {
+        let message = "the store's certificate is self-signed or a CA's own, and is not trusted";
+        return StoreError::new(StoreErrorKind::Misconfigured, message).with_hint(SELF_SIGNED_HINT);
+    }
+    let error = rustls::Error::InvalidCertificate(problem.clone());
+    StoreError::new(StoreErrorKind::Misconfigured, error).with_hint(certificate_hint(problem))
+}
+
+fn certificate_hint(problem: &CertificateError) -> &'static str {
     match problem {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             "the certificate's subjectAltName must have the endpoint's host"

@@ -28,7 +28,7 @@ use object_store::client::{
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::Notify;
 
-use super::certificates::{BundleVerifier, CA_HINT, certificate_hint};
+use super::certificates::{BundleVerifier, CA_HINT, certificate_error};
 use super::endpoint::{BucketEndpoint, check_address};
 use super::errors::{ENDPOINT_HINT, ErrorResponse, find_cause, next_cause};
 use super::listings::parse_xml;
@@ -230,8 +230,7 @@ fn no_answer(mut error: &(dyn Error + 'static)) -> StoreError {
         error = cause;
     }
     if let Some(rustls::Error::InvalidCertificate(problem)) = error.downcast_ref() {
-        return StoreError::new(StoreErrorKind::Misconfigured, error)
-            .with_hint(certificate_hint(problem));
+        return certificate_error(problem);
     }
     if let Some(rustls::Error::InvalidMessage(_)) = error.downcast_ref() {
         return StoreError::new(StoreErrorKind::Unreachable, "the answer is not TLS")

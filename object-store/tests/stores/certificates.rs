@@ -53,7 +53,9 @@ fn bundle_trusts_only_its_certificates_and_what_they_signed() {
 
     let other_key = KeyPair::generate().unwrap();
     let stranger = authority("127.0.0.1").self_signed(&other_key).unwrap();
-    assert_refused(put(&stranger, &other_key, &own.pem()), "AWS_CA_BUNDLE");
+    for text in ["is self-signed", "AWS_CA_BUNDLE"] {
+        assert_refused(put(&stranger, &other_key, &own.pem()), text);
+    }
 
     let issuer = Issuer::new(authority("127.0.0.1"), key);
     let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
