@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use berth_agent_core::PrepareError;
 use berth_agent_protocol::LaunchTask;
@@ -11,7 +11,7 @@ use berth_types::UnixAccount;
 use berth_types::object_store::dataset::{USER_SEPARATOR, is_s3};
 
 use super::NodeCache;
-use super::store::{ItemGuard, disk_error};
+use super::store::{CacheStore, ItemGuard, disk_error};
 use super::version::{DatasetVersion, MAX_SCANNED_ENTRIES};
 use crate::impersonate::as_account;
 use crate::task::directories::{self, set_mode};
@@ -65,8 +65,10 @@ impl NodeCache {
             Some(version) => format!("{PREFIX}{source}{VERSION_SEPARATOR}{}", version.fingerprint),
             // Without a version to compare, any cached copy of the source will do.
             None => {
-                let mut names = self.store.list().into_iter().map(|item| item.name);
-                let cached = names.find(|name| source_of(name) == Some(source));
+                let cached = self
+                    .store
+                    .names()
+                    .find(|name| source_of(name) == Some(source));
                 cached.unwrap_or_else(|| format!("{PREFIX}{source}"))
             }
         };
@@ -78,9 +80,8 @@ impl NodeCache {
         if entry.touch_if_present() {
             warning = staleness_warning(&entry.path(), version.as_ref());
         } else {
-            self.fetch(source, &entry, task_mount)?;
-            // Do not log the source: a URL may contain a token.
-            tracing::info!(id = entry.id, "a dataset was fetched");
+            self.store
+                .with_scratch(|scratch| self.fetch(source, &entry, scratch, task_mount))?;
         }
         lend(&entry, task_mount)?;
         Ok(DatasetCopy {
@@ -94,16 +95,16 @@ impl NodeCache {
         &self,
         source: &str,
         entry: &ItemGuard<'_>,
+        scratch: &Path,
         task_mount: &Path,
     ) -> Result<(), PrepareError> {
         let program =
             self.config.fetch_dataset.as_ref().ok_or_else(|| {
                 PrepareError::node_error("this node has no `store.fetch_dataset`")
             })?;
-        let scratch = self.store.temp_dir()?;
-        let dir = scratch.path().join("data");
+        let dir = scratch.join("data");
         std::fs::create_dir(&dir).map_err(disk_error)?;
-        let mut command = Self::command(program, scratch.path());
+        let mut command = Self::command(program, scratch);
         command
             .arg(source)
             .arg(&dir)
@@ -121,17 +122,39 @@ impl NodeCache {
 
         let account = self.fetch_account.as_ref();
         let stdin = "";
-        let stored = self
-            .run_as(account, command, scratch.path(), stdin, &may_continue)
-            .and_then(|_| {
-                let bytes = seal(scratch.path(), &dir).map_err(disk_error)?;
-                let no_sha256 = String::new();
-                entry.commit(&dir, no_sha256, bytes)?;
-                set_mode(&entry.path(), 0o555).map_err(disk_error)
-            });
-        // The scratch tree may contain read-only directories. Leftovers are removed at the next start.
+        self.run_as(account, command, scratch, stdin, &may_continue)?;
+        let bytes = seal(scratch, &dir).map_err(disk_error)?;
+        entry.commit_dataset(&dir, bytes)?;
+        set_mode(&entry.path(), 0o555).map_err(disk_error)
+    }
+}
+
+impl CacheStore {
+    /// The names of the cached items, most recently used first.
+    pub(super) fn names(&self) -> impl Iterator<Item = String> {
+        self.list().into_iter().map(|item| item.name)
+    }
+
+    /// Runs `work` in a temporary directory, in which it may leave read-only directories.
+    pub(super) fn with_scratch<T, E: From<PrepareError>>(
+        &self,
+        work: impl FnOnce(&Path) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let scratch = self.temp_dir()?;
+        let result = work(scratch.path());
+        // Leftovers are removed at the next start.
         let _ = directories::remove(scratch.path());
-        stored
+        result
+    }
+}
+
+impl ItemGuard<'_> {
+    pub(super) fn commit_dataset(&self, dir: &Path, bytes: u64) -> Result<(), PrepareError> {
+        let no_sha256 = String::new();
+        self.commit(dir, no_sha256, bytes)?;
+        // Do not log the source: a URL may contain a token.
+        tracing::info!(id = self.id, "a dataset was fetched");
+        Ok(())
     }
 }
 
@@ -144,6 +167,11 @@ pub(super) fn lend(entry: &ItemGuard<'_>, task_mount: &Path) -> Result<(), Prepa
     Ok(())
 }
 
+pub(super) fn stale_copy_text(time: SystemTime, detail: &str) -> String {
+    let time = humantime::format_rfc3339_seconds(time);
+    format!("is this node's copy of {time}, {detail}")
+}
+
 /// Returns a warning unless the copy was compared with its whole source.
 fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<String> {
     let compared = match source {
@@ -154,10 +182,9 @@ fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<Str
         None => "which cannot be compared with the source".to_owned(),
     };
     let ctime = u64::try_from(copy.metadata().ok()?.ctime()).ok()?;
-    let fetched_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(ctime));
-    Some(format!(
-        "is this node's copy of {fetched_at}, {compared}; give a new version a new name"
-    ))
+    let fetched_at = UNIX_EPOCH + Duration::from_secs(ctime);
+    let detail = format!("{compared}; give a new version a new name");
+    Some(stale_copy_text(fetched_at, &detail))
 }
 
 /// Fails once the task has ended, which removes its mount.

@@ -24,9 +24,10 @@ use berth_types::object_store::dataset::private_source;
 use berth_types::{AttemptEnd, Epoch, JobId, StoreUrl, UnixAccount};
 
 use super::NodeCache;
-use super::dataset::{DatasetCopy, PREFIX, VERSION_SEPARATOR, check_task_alive, lend};
+use super::dataset::{
+    DatasetCopy, PREFIX, VERSION_SEPARATOR, check_task_alive, lend, stale_copy_text,
+};
 use super::store::{CANCEL_CHECK_INTERVAL, CacheStore, ItemGuard, disk_error};
-use crate::task::directories;
 use listing::{DatasetListing, digest};
 
 const CURRENT_MARK: &str = "current";
@@ -201,7 +202,7 @@ impl<'a> S3Dataset<'a> {
 
     /// The names of the cached versions.
     fn versions(&self) -> Vec<String> {
-        let names = self.cache.list().into_iter().map(|item| item.name);
+        let names = self.cache.names();
         names.filter(|name| name.starts_with(&self.scope)).collect()
     }
 
@@ -258,8 +259,7 @@ impl<'a> S3Dataset<'a> {
                 && entry.touch_if_present()
             {
                 lend(&entry, self.task_mount)?;
-                let time = humantime::format_rfc3339_seconds(confirmed);
-                let warning = Some(format!("is this node's copy of {time}, since {reason}"));
+                let warning = Some(stale_copy_text(confirmed, &format!("since {reason}")));
                 return Ok(ChosenVersion { name, warning });
             }
         }
@@ -284,11 +284,7 @@ impl<'a> S3Dataset<'a> {
             .spawn(watch)
             .map_err(PrepareError::node_error)?;
 
-        let scratch = self.cache.temp_dir()?;
-        let result = self.sync(scratch.path());
-        // The tree may contain read-only directories. Leftovers are removed at the next start.
-        let _ = directories::remove(scratch.path());
-        result
+        self.cache.with_scratch(|scratch| self.sync(scratch))
     }
 
     /// Caches the store's version, lends it to the task, and returns its name.
@@ -343,10 +339,7 @@ impl<'a> S3Dataset<'a> {
         for name in older {
             self.cache.delete_if_unused(name).map_err(disk_error)?;
         }
-        let no_sha256 = String::new();
-        entry.commit(&item, no_sha256, listing.disk_bytes)?;
-        tracing::info!(id = entry.id, "a dataset was fetched");
-        Ok(())
+        Ok(entry.commit_dataset(&item, listing.disk_bytes)?)
     }
 }
 
