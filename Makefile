@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: train test-storage bench-storage bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: train test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: prerequisites nextest venv libtorch prometheus
@@ -125,6 +125,9 @@ bench-etcd: prerequisites ## compare durable submissions with etcd's puts, in tu
 
 bench-storage: prerequisites download-storage ## compare checkpoint transfers with rclone's; MEGABYTES=2000 FILES=10000 ROUNDS=3
 	@$(CARGO) bench --locked -p berth-object-store --bench transfer -- $(or $(MEGABYTES),2000) $(or $(FILES),10000) $(ROUNDS)
+
+bench-storage-memory: prerequisites download-storage ## peak memory of large transfers, with 21 GB of disk; MEGABYTES=20000 FILES=100000
+	@$(CARGO) bench --locked -p berth-object-store --bench transfer -- memory $(or $(MEGABYTES),20000) $(or $(FILES),100000)
 
 bench-scripts: prerequisites ## a master's memory and disk writes for 10,000 pending scripts with a 40 kB environment; JOBS=N
 	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins

@@ -2,6 +2,9 @@
 //!
 //! One checkpoint is a single file of that size, and the other has that many small files. Each transfer is a process of its
 //! own, and its time includes flushing the file system. Both tools verify hashes, and work on 32 files at a time.
+//!
+//! `transfer memory [MEGABYTES [FILES]]` measures only Berth's peak memory. The sources are sparse, and the large download is
+//! emptied as it arrives, so only the server's copy takes disk space.
 #![allow(clippy::print_stdout)]
 
 use std::fs::{self, File};
@@ -27,6 +30,12 @@ struct TransferCosts {
     peak_kib: u64,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum BenchMode {
+    Speed,
+    Memory,
+}
+
 fn main() -> Result<()> {
     let args: Vec<_> = std::env::args()
         .skip(1)
@@ -37,14 +46,14 @@ fn main() -> Result<()> {
     {
         return transfer(direction, endpoint);
     }
-    let mut numbers = [2000, 10_000, 3];
-    for (number, arg) in numbers.iter_mut().zip(&args) {
-        *number = arg
-            .parse::<std::num::NonZeroU64>()
-            .context("usage: transfer [MEGABYTES [FILES [ROUNDS]]]")?
-            .get();
+    if args.first().is_some_and(|arg| arg == "memory") {
+        let [megabytes, files] = parse_numbers(&args[1..], [20_000, 100_000])?;
+        println!("| checkpoint | direction | Berth's peak RSS |");
+        println!("| --- | --- | --- |");
+        measure_memory(1, megabytes * 1_000_000)?;
+        return measure_memory(files, SMALL_FILE_BYTES);
     }
-    let [megabytes, files, rounds] = numbers;
+    let [megabytes, files, rounds] = parse_numbers(&args, [2000, 10_000, 3])?;
     println!(
         "| checkpoint | direction | Berth | rclone | speed ratio | Berth's peak RSS | rclone's |"
     );
@@ -53,10 +62,43 @@ fn main() -> Result<()> {
     compare(files, SMALL_FILE_BYTES, rounds)
 }
 
+fn parse_numbers<const N: usize>(args: &[String], defaults: [u64; N]) -> Result<[u64; N]> {
+    let mut numbers = defaults;
+    for (number, arg) in numbers.iter_mut().zip(args) {
+        *number = arg
+            .parse::<std::num::NonZeroU64>()
+            .context("usage: transfer [memory] [MEGABYTES [FILES [ROUNDS]]]")?
+            .get();
+    }
+    Ok(numbers)
+}
+
+fn measure_memory(files: u64, file_bytes: u64) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
+    write_checkpoint(dir, files, file_bytes, BenchMode::Memory)?;
+    fs::create_dir(dir.join("target"))?;
+    let server = SeaweedFs::start(dir);
+    for direction in DIRECTIONS {
+        let mut costs = TransferCosts::default();
+        costs.measure(
+            dir,
+            berth(direction, &server.endpoint())?,
+            BenchMode::Memory,
+        )?;
+        println!(
+            "| {files} x {} MB | {direction} | {} MiB |",
+            file_bytes as f64 / 1e6,
+            costs.peak_kib >> 10
+        );
+    }
+    Ok(())
+}
+
 fn compare(files: u64, file_bytes: u64, rounds: u64) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path();
-    write_checkpoint(dir, files, file_bytes)?;
+    write_checkpoint(dir, files, file_bytes, BenchMode::Speed)?;
     let mut costs: [[TransferCosts; 2]; 2] = Default::default();
     for _ in 0..rounds {
         for (tool, command) in [berth, rclone].into_iter().enumerate() {
@@ -65,7 +107,11 @@ fn compare(files: u64, file_bytes: u64, rounds: u64) -> Result<()> {
             let server = SeaweedFs::start(data.path());
             fs::create_dir(dir.join("target"))?;
             for (direction, costs) in DIRECTIONS.iter().zip(&mut costs) {
-                costs[tool].measure(dir, command(direction, &server.endpoint())?)?;
+                costs[tool].measure(
+                    dir,
+                    command(direction, &server.endpoint())?,
+                    BenchMode::Speed,
+                )?;
             }
             ensure!(
                 fs::read_dir(dir.join("target"))?.count() as u64 == files,
@@ -88,7 +134,7 @@ fn compare(files: u64, file_bytes: u64, rounds: u64) -> Result<()> {
 }
 
 impl TransferCosts {
-    fn measure(&mut self, dir: &Path, mut command: Command) -> Result<()> {
+    fn measure(&mut self, dir: &Path, mut command: Command, mode: BenchMode) -> Result<()> {
         let flush = || Command::new("sync").arg("-f").arg(dir).status();
         flush()?;
         let started = Instant::now();
@@ -101,6 +147,14 @@ impl TransferCosts {
             let peak_kib =
                 berth_host::process_tree::sum_fields(Path::new(&status_file), &["VmHWM:"]);
             self.peak_kib = self.peak_kib.max(peak_kib.unwrap_or(0));
+            // Berth hashes what it receives and writes at offsets, so it does not notice.
+            if mode == BenchMode::Memory
+                && let Ok(file) = File::options()
+                    .write(true)
+                    .open(dir.join("target/tensor-0"))
+            {
+                file.set_len(0)?;
+            }
             std::thread::sleep(Duration::from_millis(10));
         }
         ensure!(
@@ -119,7 +173,7 @@ impl TransferCosts {
     }
 }
 
-fn write_checkpoint(dir: &Path, count: u64, bytes: u64) -> Result<()> {
+fn write_checkpoint(dir: &Path, count: u64, bytes: u64, mode: BenchMode) -> Result<()> {
     fs::create_dir(dir.join("source"))?;
     let mut random = File::open("/dev/urandom")?;
     let mut buffer = vec![0; 1 << 20];
@@ -130,10 +184,13 @@ fn write_checkpoint(dir: &Path, count: u64, bytes: u64) -> Result<()> {
         let mut hasher = Sha256::new();
         for offset in (0..bytes).step_by(buffer.len()) {
             let length = buffer.len().min((bytes - offset) as usize);
-            random.read_exact(&mut buffer[..length])?;
+            if mode == BenchMode::Speed {
+                random.read_exact(&mut buffer[..length])?;
+                file.write_all(&buffer[..length])?;
+            }
             hasher.update(&buffer[..length]);
-            file.write_all(&buffer[..length])?;
         }
+        file.set_len(bytes)?;
         files.push(CheckpointFile {
             path,
             bytes,
