@@ -10,7 +10,7 @@ use berth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Job, NodeShard, State};
+use super::{Job, JobKind, NodeShard, State};
 
 /// Room for the kept checkpoints, and as many that an attempt may still be fetching.
 pub const MAX_DURABLE_CHECKPOINTS: usize = 32;
@@ -169,14 +169,15 @@ impl State {
         job.0 < self.restored.first_job && !self.job_stores.get(&job).is_some_and(is_listed)
     }
 
-    /// True if a restored job may start although its store cannot be listed, because nothing suggests that it writes
-    /// checkpoints. Any program could, so it does wait for a store that works.
+    /// True if a restored job may start although its store cannot be listed. Any program may have written checkpoints since
+    /// the backup, so only a service's replica may, and only if nothing suggests that it writes any.
     pub fn skips_listing(&self, job: &Job) -> bool {
         let Some(store) = self.job_stores.get(&job.id) else {
             return false;
         };
         let settings = &job.spec.checkpoint;
-        let expects_checkpoints = settings.has_store_dir()
+        let expects_checkpoints = job.kind() != JobKind::Replica
+            || settings.has_store_dir()
             || settings.watch.is_some()
             || settings.every_ms.is_some()
             || !settings.resume.is_empty()

@@ -182,7 +182,7 @@ fn second_restore_of_an_early_backup_continues_after_the_first() {
 }
 
 #[test]
-fn restored_job_without_a_sign_of_checkpoints_starts_in_an_outage() {
+fn restored_job_without_a_sign_of_checkpoints_waits_out_an_outage() {
     let outages: [fn(&mut StoreFixture); 2] = [
         |fixture| {
             fixture.answer(Err(outage()));
@@ -194,12 +194,28 @@ fn restored_job_without_a_sign_of_checkpoints_starts_in_an_outage() {
         fixture.restore(fixture.cluster.state().clone());
         assert!(fixture.take_launches().is_empty());
         fail(&mut fixture);
-        assert!(fixture.last_launch().resume_from.is_empty());
+        fixture.advance(2);
+        assert_eq!(fixture.cluster.job(JOB).reason, "StoreUnavailable");
+        assert!(fixture.take_launches().is_empty());
 
-        // Ranks that are launched later must agree with the first.
-        fixture.answer(Ok(vec![fixture.durable_record(1, 90)]));
-        assert_eq!(fixture.resumed_step(), None);
+        let newest = fixture.durable_record(1, 90);
+        fixture.answer(Ok(vec![newest.clone()]));
+        fixture.advance(15);
+        assert_eq!(fixture.last_launch().resume_from[0], newest);
     }
+}
+
+#[test]
+fn restored_replica_waits_out_an_outage_only_if_it_checkpoints() {
+    let mut fixture = StoreFixture::with_site_store(gang(1));
+    fixture.restore(fixture.cluster.state().clone());
+    fixture.answer(Err(outage()));
+    let state = fixture.cluster.state();
+    let mut replica = berth_state::Job::clone(state.job(JOB).unwrap());
+    Arc::make_mut(&mut replica.spec).service = Some(Arc::default());
+    assert!(state.skips_listing(&replica));
+    Arc::make_mut(&mut replica.spec).checkpoint.every_ms = Some(60_000);
+    assert!(!state.skips_listing(&replica));
 }
 
 #[test]

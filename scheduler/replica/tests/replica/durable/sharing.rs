@@ -73,23 +73,17 @@ fn last_pruning_spares_a_restored_copy() {
 }
 
 #[test]
-fn restored_copy_spares_the_original_even_after_a_fresh_start() {
-    for has_outage in [false, true] {
-        let mut spec = spec(1);
-        spec.checkpoint.dir.clear();
-        let mut fixture = StoreFixture::with_site_store(spec);
-        fixture.restore(fixture.cluster.state().clone());
-        if has_outage {
-            fixture.answer(Err(outage()));
-            assert!(fixture.last_launch().resume_from.is_empty());
-        }
-        fixture.answer(Ok(vec![fixture.durable_record(1, 90)]));
-        fixture.save(100);
-        let pruning = fixture.save(110);
-        assert!(pruning.deletes(key_in(1_001, 100)));
-        for original in [key(90), key(95), key_in(2, 100)] {
-            assert!(!pruning.deletes(original), "{original:?}");
-        }
+fn restored_copy_spares_the_original() {
+    let mut spec = spec(1);
+    spec.checkpoint.dir.clear();
+    let mut fixture = StoreFixture::with_site_store(spec);
+    fixture.restore(fixture.cluster.state().clone());
+    fixture.answer(Ok(vec![fixture.durable_record(1, 90)]));
+    fixture.save(100);
+    let pruning = fixture.save(110);
+    assert!(pruning.deletes(key_in(1_001, 100)));
+    for original in [key(90), key(95), key_in(2, 100)] {
+        assert!(!pruning.deletes(original), "{original:?}");
     }
 }
 
