@@ -137,8 +137,32 @@ async fn outputs_and_checkpoints_from_before_a_restore_expire() {
         master.data_dir, master.address
     );
     run(&cluster, &restore).await;
-    cluster.start_all().await.unwrap();
+    cluster.start_master(1).unwrap();
     run(&cluster, "eventually has_expired").await;
+}
+
+async fn check_script_and_service(mut cluster: TestCluster) {
+    run(&cluster, "berth secret new-key keys").await;
+    let keys = format!("secret_keys = {:?}", cluster.dir().join("keys"));
+    configure(&cluster.masters[&1].config, &keys).unwrap();
+    cluster.start_all().await.unwrap();
+    run(
+        &cluster,
+        "run_script_and_service; lose_pool; check_script_and_service",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn permanent_node_takes_the_logs_of_a_batch_script_and_a_service() {
+    check_script_and_service(prepare_pool(1).await).await;
+}
+
+#[tokio::test]
+async fn directory_store_takes_the_logs_of_a_batch_script_and_a_service() {
+    let cluster = prepare_pool(0).await;
+    add_directory_store(&cluster);
+    check_script_and_service(cluster).await;
 }
 
 mod object_store {

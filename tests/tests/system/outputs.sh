@@ -103,3 +103,28 @@ check_loss() {
         says 'was terminated by its pool' berth $command "$(<failed.id)"
     done
 }
+
+# A batch script with a step and two output files, and a service.
+run_script_and_service() {
+    berth run --gpus 1 -- true
+    berth slurm install slurm
+    mkdir work
+    (cd work && PATH=$OLDPWD/slurm:$PATH sbatch --parsable --gres=gpu:1 --error=errors.txt \
+        --wrap 'echo script; srun echo step; echo trouble >&2') > script.id
+    berth wait "$(<script.id)"
+
+    printf '%s\n' 'kind = "service"' 'gpus = 1' 'ready = { command = "true" }' \
+        'command = ["sh", "-c", "echo listening; exec sleep 600"]' > service.toml
+    berth submit --parsable service.toml > service.id
+    eventually says listening berth logs "$(<service.id)"
+    berth cancel "$(<service.id)"
+    berth wait "$(<service.id)" || true
+}
+
+check_script_and_service() {
+    # On a real node, the script's files would be gone with the disk.
+    rm -r work
+    test "$(berth logs "$(<script.id)" --stdout)" = $'script\nstep'
+    says trouble berth logs "$(<script.id)" --stderr
+    says listening berth logs "$(<service.id)"
+}
