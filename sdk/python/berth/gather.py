@@ -259,7 +259,9 @@ class Gatherer:
             raise Incomplete(f"{listing.silent[0]} may have some of the files {key}, and does not answer")
         if not listing.absent:
             is_even = all(nodes.count(node) >= nodes.count(0) for node in listing.answers)
-            if key.endswith(_COLLECTIVE) or is_even and len(files) >= self._processes:
+            # A program that reports nothing does not tell its size. Each task then counts as a rank.
+            ranks = self._processes if self._processes > 1 else int(os.environ.get("WORLD_SIZE", "1"))
+            if key.endswith(_COLLECTIVE) or is_even and len(files) >= ranks:
                 return
             step = files[min(files)].version.most_steps
             if step is not None and all((answer["steps"] or 0) > step for answer in listing.answers.values()):

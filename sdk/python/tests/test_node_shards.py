@@ -254,8 +254,10 @@ class NodeShardsTest(NodesTest):
     def test_tasks_of_one_node_make_one_shard(self) -> None:
         first, _, *others = self.start("rank_*.pt", "aabb")
         others[1].reports = others[0].reports
-        for rank, node in enumerate(self.nodes):
-            node.save(f"rank_{rank}.pt", 1)
+        for rank in (0, 2, 3):
+            self.nodes[rank].save(f"rank_{rank}.pt", 1)
+        self.assert_no_report()
+        self.nodes[1].save("rank_1.pt", 1)
         self.assertEqual(len(self.registered(first, others[0])), 4)
 
     def test_node_does_not_wait_for_a_lost_rank_0(self) -> None:
