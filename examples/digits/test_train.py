@@ -27,7 +27,8 @@ class Gang:
     def __init__(self, root: Path, attempt: int, *options: str, resume_from: str = "") -> None:
         self.checkpoints = root / f"epoch-{attempt}"
         self.ranks: dict[int, subprocess.Popen] = {}
-        port = free_port()
+        self._reserved = reserve_port()
+        port = self._reserved.getsockname()[1]
         for rank in reversed(range(RANKS)):
             environ = {
                 **os.environ,
@@ -63,6 +64,7 @@ class Gang:
         return [self.ranks[rank].wait(DEADLINE) for rank in range(RANKS)]
 
     def end(self) -> None:
+        self._reserved.close()
         for process in self.ranks.values():
             if process.poll() is None:
                 process.kill()
@@ -121,10 +123,12 @@ def step_of(checkpoint: Path) -> int:
     return int(checkpoint.name.split("-")[1])
 
 
-def free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+def reserve_port() -> socket.socket:
+    """Rank 0 can still listen on its port, but no other test gets it as a free one."""
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    return reserved
 
 
 if __name__ == "__main__":

@@ -102,8 +102,10 @@ class NodesTest(unittest.TestCase):
         for node in self.nodes:
             node.kill()
         self.nodes, self.attempt = [], self.attempt + 1
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        # Rank 0 binds this number for UDP. While it is held for TCP, no other test gets it.
+        reserved = socket.create_server(("127.0.0.1", 0))
+        self.addCleanup(reserved.close)
+        self.port = reserved.getsockname()[1]
         for rank, disk in enumerate(disks):
             task_dir, work_dir = self.root / f"{disk}/7/{self.attempt}/{rank}", self.root / work.format(disk)
             task_dir.mkdir(parents=True)
