@@ -179,7 +179,7 @@ packages: prerequisites ## build Debian packages into target/debian and a Python
 
 lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
-	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build tests/tiers/suites.py
+	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build tests/tiers/suites.py tests/tiers/parallel.py
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
@@ -196,7 +196,7 @@ $(PAGE): ui/web/package-lock.json
 	@touch $@
 
 sdk-test: ## tests of the Python package, standard library only
-	@PYTHONPATH=sdk/python $(PYTHON) -m unittest discover --start-directory sdk/python/tests
+	@PYTHONPATH=sdk/python $(PYTHON) tests/tiers/parallel.py sdk/python/tests
 
 demo-check: prerequisites $(STAMP) ## the demo's training job by itself: kill, resume, compare
 	@PYTHONPATH=sdk/python $(VENV)/bin/python -m unittest discover --start-directory examples/digits --pattern 'test_*.py'
