@@ -98,7 +98,8 @@ class StepTimes:
     """Notes each step for the supervisor. Reports are too rare to tell after which one a checkpoint was written."""
 
     def __init__(self, path: Path) -> None:
-        with path.open("a+b") as file:
+        # Not for appending: where a file system lacks `fallocate`, the C library refuses to emulate it for such a file.
+        with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
             # On a full disk, writing into a hole of the file would kill the program.
             os.posix_fallocate(file.fileno(), 0, STEP_TIME.size * TIMED_STEPS)
             self._memory = mmap.mmap(file.fileno(), 0)
