@@ -290,6 +290,7 @@ fn read_node(root: &mut ConfigSection<'_>, host: &HostDefaults, tls: bool) -> No
             ..NodeAdmission::default()
         },
         counted: read_counted_resources(root),
+        cloud: None,
     }
 }
 

@@ -28,6 +28,7 @@ mod notifications;
 mod object_store;
 mod planning;
 mod pods;
+mod pool;
 mod progress;
 mod queue;
 mod request;

@@ -1,9 +1,11 @@
 //! Protobuf conversions for node specs and node status.
 
+use std::sync::Arc;
+
 use berth_types::{AgentCapabilities, GpuInfo, NodeAdmission, NodeSpec, NodeState, NodeView};
 
 use super::host::decode_isolation;
-use super::{DecodeError, decode_list, decode_u16, encode_list};
+use super::{DecodeError, decode_list, decode_u16, encode_list, nested};
 use crate::v1;
 
 convert! { GpuInfo: TryFrom<v1::GpuInfo> { uuid, model, mem_bytes, nvlink_group, numa } }
@@ -35,6 +37,8 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_object_store: spec.admission.capabilities.object_store,
             takes_s3_datasets: spec.admission.capabilities.s3_datasets,
             only_pods: spec.admission.only_pods,
+            spot: spec.admission.spot,
+            cloud: spec.cloud.as_deref().map(Into::into),
         }
     }
 }
@@ -46,6 +50,10 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
         if wire.name.is_empty() {
             return Err(DecodeError::new("name", "empty", "give the node a name"));
         }
+        let cloud = match wire.cloud {
+            Some(facts) => Some(Arc::new(nested(facts, "cloud")?)),
+            None => None,
+        };
         let spec = Self {
             name: wire.name,
             address: wire.address,
@@ -60,10 +68,12 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             agent_version: wire.agent_version,
             metrics: wire.metrics,
             counted: wire.counted.into_iter().collect(),
+            cloud,
             admission: NodeAdmission {
                 users: wire.users,
                 only_pods: wire.only_pods,
                 untrusted: false,
+                spot: wire.spot,
                 // The masters fill these in from the status of the node's kubelet.
                 pod_selectors: Vec::new(),
                 capabilities: AgentCapabilities {

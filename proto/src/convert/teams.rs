@@ -31,7 +31,7 @@ convert! {
     Qos: From<v1::Qos> { priority, per_team, users, preemptible, preempted_by, limits: or_default }
 }
 
-fn convert_values<A, B: From<A>>(map: BTreeMap<String, A>) -> BTreeMap<String, B> {
+pub(super) fn convert_values<A, B: From<A>>(map: BTreeMap<String, A>) -> BTreeMap<String, B> {
     map.into_iter()
         .map(|(name, value)| (name, value.into()))
         .collect()
@@ -70,6 +70,7 @@ impl From<SiteConfig> for v1::SiteConfig {
             queues: config.queues.into_iter().map(queue).collect(),
             teams: convert_values(config.teams),
             qos: convert_values(config.qos),
+            pools: convert_values(config.pools),
             default_teams: config.default_teams,
         }
     }
@@ -102,6 +103,10 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
         for (name, team) in wire.teams {
             let team = nested(team, &format!("teams.{name:.64}"))?;
             config.teams.insert(name, team);
+        }
+        for (name, pool) in wire.pools {
+            let pool = nested(pool, &format!("pools.{name:.64}"))?;
+            config.pools.insert(name, pool);
         }
         Ok(config)
     }

@@ -48,6 +48,9 @@ pub struct NodeAdmission {
     /// The site has a store whose keys the node's users may not have. The leader sets this at registration.
     #[serde(default)]
     pub untrusted: bool,
+    /// The node is a spot instance. See [`NodeSpec::set_cloud`](crate::NodeSpec::set_cloud).
+    #[serde(default)]
+    pub spot: bool,
 }
 
 /// A job's requirements for node admission. Masters derive them from the job's spec.
@@ -67,6 +70,9 @@ pub struct AdmissionNeeds {
     /// The job resumes from a checkpoint that is only in the site's store.
     #[serde(default)]
     pub site_store: bool,
+    /// The job may run on spot nodes.
+    #[serde(default)]
+    pub spot: bool,
 }
 
 /// The only user of an agent that runs in a pod. No account has such a name, so masters of any release send it no job.
@@ -78,6 +84,7 @@ impl NodeAdmission {
         self.users == other.users
             && self.capabilities == other.capabilities
             && self.only_pods == other.only_pods
+            && self.spot == other.spot
     }
 
     /// True if the node may be given these keys. One that is restricted to some users gets their own. It gets the site's
@@ -113,6 +120,8 @@ impl NodeAdmission {
         let required = needs.capabilities;
         if needs.outside_queue {
             Some("the requested nodes have left the job's queue or reservation")
+        } else if self.spot && !needs.spot {
+            Some("it is a spot node, and the job does not allow `spot`")
         } else if needs.pod_selector != 0 {
             // The kubelet starts pods, so the agent's users and capabilities do not matter.
             match self.pod_selectors.binary_search(&needs.pod_selector) {

@@ -293,6 +293,12 @@ pub struct JobSpec {
     /// Facts about the submitter that masters have verified.
     #[serde(default, rename = "clearance")]
     pub authorization: Option<Arc<JobAuthorization>>,
+    /// The job may run on spot nodes.
+    #[serde(default)]
+    pub spot: bool,
+    /// The job's deadline, which decides what is rented for it and never ends it; none if 0.
+    #[serde(default)]
+    pub finish_by_ms: u64,
 }
 
 impl Default for JobSpec {
@@ -332,6 +338,8 @@ impl Default for JobSpec {
             preemptible: None,
             requested: None,
             authorization: None,
+            spot: false,
+            finish_by_ms: 0,
         }
     }
 }

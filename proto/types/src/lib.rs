@@ -56,6 +56,7 @@ pub mod period;
 pub mod placement_report;
 pub mod pod_workload;
 pub mod pods;
+pub mod pool;
 pub mod progress;
 pub mod queue;
 pub mod requested;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admission::MAX_NODE_USERS;
 use crate::job::{map_bytes, validate_name};
+use crate::pool::CloudFacts;
 use crate::validation::ErrorList;
 use crate::{
     GpuDigest, HealthView, JobId, NodeAdmission, NodeId, ResourceCounts, TaskIsolation,
@@ -73,6 +74,9 @@ pub struct NodeSpec {
     /// Scratch space, bandwidth and custom resources.
     #[serde(default)]
     pub counted: ResourceCounts,
+    /// Set for a pool's node, by the leader and never by the agent.
+    #[serde(default)]
+    pub cloud: Option<Arc<CloudFacts>>,
 }
 
 /// A layer of the network topology. The nodes below one switch of a layer form a domain. Traffic between domains shares

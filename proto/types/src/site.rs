@@ -1,4 +1,4 @@
-//! A site's whole configuration: queues, teams and QOS.
+//! A site's whole configuration: queues, teams, QOS and pools.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{iter, slice};
@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::validate_name;
 use crate::limits::{validate_amounts, validate_limit};
+use crate::pool::{MAX_POOLS, PoolSpec};
 use crate::queue::MAX_WEIGHT;
 use crate::slurm_env::DEFAULT_QOS;
 use crate::team::EVERYBODY;
@@ -36,6 +37,9 @@ pub struct SiteConfig {
     pub qos: BTreeMap<String, Qos>,
     /// Each user's default team. A member of only one team needs none.
     pub default_teams: BTreeMap<String, String>,
+    /// Pools of rented nodes, by name.
+    #[serde(default)]
+    pub pools: BTreeMap<String, PoolSpec>,
 }
 
 /// The settings of a queue.
@@ -139,6 +143,7 @@ impl SiteConfig {
         for (field, count, max) in [
             ("teams", self.teams.len(), MAX_TEAMS),
             ("qos", self.qos.len(), MAX_QOS),
+            ("pools", self.pools.len(), MAX_POOLS),
         ] {
             if count > max {
                 errors.reject(field, format!("{count} entries"), format!("at most {max}"));
@@ -153,6 +158,9 @@ impl SiteConfig {
             self.validate_qos(name, qos, &mut errors);
         }
         self.validate_default_teams(&mut errors);
+        for (name, pool) in &self.pools {
+            errors.extend(pool.validate(name));
+        }
         errors
     }
 

@@ -16,6 +16,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::estimate::JobEstimates;
 use crate::{GpuModel, PlacementScorer, RuntimePredictions};
 
+pub use berth_types::pool::POOL_LABEL;
 pub use verdict::{FallbackReason, GuardVerdict};
 
 /// A scheduling policy. Implementations live in `berth-policy` and `berth-baselines`, and run both in masters and in
@@ -102,9 +103,6 @@ pub struct ClusterSnapshot {
     /// The latest GPU readings: utilisation, memory, temperature, throttling and errors. Empty if none are collected.
     pub telemetry: GpuTelemetry,
 }
-
-/// Label that names a node's pool.
-pub const POOL_LABEL: &str = "pool";
 
 /// An autoscaled set of identical nodes. [`NodePool::owns`] defines membership.
 #[derive(Clone, Debug, PartialEq)]

@@ -173,8 +173,9 @@ fn done_text(request: &Request) -> String {
     }
 }
 
-/// Fills in the queue settings that clients before 0.5.0 drop when they edit the configuration.
-fn keep_strict_settings(state: &State, config: &mut SiteConfig) {
+/// Fills in the pools and queue settings that clients before 0.5.0 drop when they edit the configuration.
+fn keep_newer_settings(state: &State, config: &mut SiteConfig) {
+    config.pools.clone_from(&state.teams.config.pools);
     for (name, stored) in query::site_config(state).queues {
         // Such a client may omit `default`, in which it sees no settings.
         if name == DEFAULT_QUEUE && stored.limits.needs_release_0_5() {
@@ -207,7 +208,7 @@ fn admin_command(state: &State, request: &Request) -> Option<Command> {
         } => {
             let mut config = Arc::clone(config);
             if *known_version < RELEASE_0_5 {
-                keep_strict_settings(state, Arc::make_mut(&mut config));
+                keep_newer_settings(state, Arc::make_mut(&mut config));
             }
             Some(Command::ApplyConfig(config, *revision))
         }

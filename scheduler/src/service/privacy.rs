@@ -293,6 +293,8 @@ fn public_spec(spec: &JobSpec) -> JobSpec {
         share_gpus: spec.share_gpus,
         borrow: spec.borrow,
         preemptible: spec.preemptible,
+        spot: spec.spot,
+        finish_by_ms: spec.finish_by_ms,
         requested: spec.requested.as_ref().map(|requested| {
             Arc::new(OriginalRequest {
                 queue: requested.queue.clone(),

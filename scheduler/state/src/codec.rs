@@ -227,6 +227,8 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "object_store",
     "site_store",
     "used_ms",
+    "spot",
+    "finish_by_ms",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same

@@ -291,7 +291,7 @@ pub enum Command {
     MoveJobs(Vec<(JobId, String)>),
     /// Reboots, shuts down or removes a node.
     OrderNode(NodeId, NodeCommand),
-    /// Replaces all queues, teams and QOS, if they still have this revision.
+    /// Replaces all queues, teams, QOS and pools, if they still have this revision.
     ApplyConfig(Arc<SiteConfig>, Option<u64>),
     /// Moves expired repeating reservations on to their next occurrence.
     RenewWindows,
@@ -488,7 +488,7 @@ pub enum StragglerEvent {
 
 fn config_since(config: &SiteConfig) -> u32 {
     let mut queues = config.queues.values();
-    if queues.any(|queue| queue.limits.needs_release_0_5()) {
+    if !config.pools.is_empty() || queues.any(|queue| queue.limits.needs_release_0_5()) {
         RELEASE_0_5
     } else {
         REQUESTS_SINCE
@@ -501,6 +501,7 @@ impl Command {
         match self {
             // The version of these commands depends on their contents.
             Command::ApplyConfig(config, _) => config_since(config),
+            Command::RegisterNode { spec, .. } if spec.cloud.is_some() => RELEASE_0_5,
             Command::RecordPods(report) => report.min_cluster_version().max(RELEASE_0_3),
             Command::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
             Command::RecordHealth { findings, .. } => {

@@ -53,6 +53,7 @@ impl JobSpec {
         self.validate_text(has_templates, &mut errors);
         if version >= RELEASE_0_5 {
             self.validate_checkpoint_urls(&mut errors);
+            self.validate_deadline(&mut errors);
         }
         if has_templates {
             self.validate_launch(&mut errors);
@@ -82,6 +83,18 @@ impl JobSpec {
             errors.reject("grace", problem, hint);
         }
         errors
+    }
+
+    fn validate_deadline(&self, errors: &mut Vec<ValidationError>) {
+        if self.finish_by_ms == 0 {
+            return;
+        }
+        if self.service.is_some() {
+            errors.reject("deadline", "a service has no work to finish", "drop it");
+        } else if self.time_limit_ms == 0 {
+            let hint = "set `time_limit` to the longest that the job may need";
+            errors.reject("deadline", "needs a time limit", hint);
+        }
     }
 
     fn validate_job_name(&self, version: u32, errors: &mut Vec<ValidationError>) {

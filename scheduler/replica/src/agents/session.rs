@@ -127,6 +127,10 @@ pub(crate) struct SessionHello {
 
 /// Strips the fields that the cluster version lacks, since older masters would accept placements that this one refuses.
 fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec> {
+    // Only the log says how a node is rented.
+    if spec.cloud.is_some() || spec.admission.spot {
+        Arc::make_mut(&mut spec).set_cloud(None);
+    }
     if cluster_version < SETUP_SINCE {
         Arc::make_mut(&mut spec).admission = NodeAdmission::default();
     }

@@ -115,6 +115,7 @@ fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteCon
         teams: [(team.parent.clone(), Team::default()), (name.into(), team)].into(),
         qos: [(name.into(), qos)].into(),
         default_teams,
+        ..SiteConfig::default()
     }
 }
 

@@ -33,6 +33,7 @@ impl Transition<'_> {
             capabilities: abilities.unwrap_or_default(),
             // Only the leader knows where the site's store is.
             site_store: spec.groups.iter().any(|group| group.needs.site_store),
+            spot: spec.spot,
             ..AdmissionNeeds::default()
         };
         needs.capabilities.services =
