@@ -363,6 +363,7 @@ impl GuardedPolicy {
         } else {
             Proposal {
                 pools: configured.pools,
+                launches: configured.launches,
                 keep_nodes: configured.keep_nodes,
                 ..learned
             }

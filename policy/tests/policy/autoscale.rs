@@ -37,7 +37,9 @@ fn pool(nodes: u32) -> NodePool {
         boot_ms: 1,
         price_per_hour: 1.0,
         denied_until_ms: 0,
+        ..NodePool::default()
     }
+    .with_single_offering()
 }
 
 impl AutoscaleFixture {

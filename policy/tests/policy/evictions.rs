@@ -164,6 +164,7 @@ impl RandomCluster {
             estimates: self.estimates.clone(),
             pools: Arc::default(),
             telemetry: Default::default(),
+            observations: Default::default(),
         }
     }
 

@@ -24,6 +24,7 @@ use berth_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::GatewayReport;
+use crate::pools::PoolView;
 use crate::views::{
     AllocationsPage, AllocationsRequest, ClusterOverview, JobMetricsView, OverviewRequest,
 };
@@ -273,6 +274,18 @@ pub enum Request {
     FindS3Program {
         user: String,
     },
+    ListPools,
+    /// Stop a pool's launches. Its nodes keep working.
+    PausePool {
+        name: String,
+        reason: String,
+        user: String,
+    },
+    /// End a pool's pause, and forget its failed launches.
+    ResumePool {
+        name: String,
+        user: String,
+    },
 }
 
 /// The answer to a `Request`.
@@ -371,6 +384,8 @@ pub enum Response {
     S3Program {
         exists: bool,
     },
+    /// Sorted by name.
+    Pools(Vec<PoolView>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

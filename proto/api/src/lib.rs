@@ -10,6 +10,7 @@ pub mod diagnosis;
 pub mod error_line;
 pub mod gateway;
 pub mod planning;
+pub mod pools;
 pub mod views;
 
 pub use api::{

@@ -19,7 +19,7 @@ pub use provider::{
     ProviderReply, TerminationTarget,
 };
 pub use spec::{InstancePrices, PoolSpec, ShapeOverrides, SpendingLimit};
-pub use validation::{MAX_POOL_ITEMS, MAX_POOL_NODES, MAX_POOLS};
+pub use validation::{MAX_POOL_ITEMS, MAX_POOL_NODES, MAX_POOLS, MAX_PRICE_MICROS};
 
 /// Label that names a node's pool.
 pub const POOL_LABEL: &str = "pool";

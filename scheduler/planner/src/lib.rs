@@ -39,6 +39,7 @@ mod explain;
 mod gpu_sharing;
 mod guarantees;
 mod index;
+mod launches;
 mod node_reservations;
 mod place;
 mod queues;
@@ -58,7 +59,9 @@ use rand_chacha::rand_core::SeedableRng;
 use crate::background::{BackgroundPassState, SkippedWork};
 use crate::policy::{GuardVerdict, LearnedStateEntry, Policy, StartEstimates};
 
-pub use policy::{BackfillMode, ClusterSnapshot, NodePool, PolicyAction, Proposal, RemainingJobs};
+pub use policy::{
+    BackfillMode, ClusterSnapshot, LaunchRequest, NodePool, PolicyAction, Proposal, RemainingJobs,
+};
 
 pub use backfill::predicted::RuntimePredictions;
 pub use background::{
@@ -167,6 +170,8 @@ pub struct Plan {
     pub wake_ms: Option<u64>,
     /// Target node counts, clamped to each pool's bounds. See [`Proposal::pools`].
     pub pools: BTreeMap<String, u32>,
+    /// The valid [`Proposal::launches`], which together stay within the targets.
+    pub launches: Vec<LaunchRequest>,
     /// Idle nodes that must not be scaled down.
     pub keep_nodes: BTreeSet<NodeId>,
     /// The guard's verdict, if the learned policy was consulted.

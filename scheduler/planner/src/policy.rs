@@ -3,6 +3,7 @@
 //! A policy reads a [`ClusterSnapshot`] and returns a [`Proposal`]. It never changes the state or sees the log. The
 //! [planner](crate) fills in what the proposal leaves open, such as GPU slots, and refuses whatever is invalid.
 
+mod offerings;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use crate::estimate::JobEstimates;
 use crate::{GpuModel, PlacementScorer, RuntimePredictions};
 
 pub use berth_types::pool::POOL_LABEL;
+pub use offerings::{CapacityObservation, CapacityOutcome, LaunchRequest, PoolOffering, PoolWait};
 pub use verdict::{FallbackReason, GuardVerdict};
 
 /// A scheduling policy. Implementations live in `berth-policy` and `berth-baselines`, and run both in masters and in
@@ -102,13 +104,15 @@ pub struct ClusterSnapshot {
     pub pools: Arc<[NodePool]>,
     /// The latest GPU readings: utilisation, memory, temperature, throttling and errors. Empty if none are collected.
     pub telemetry: GpuTelemetry,
+    /// What has recently happened to pools' launches and nodes, oldest first.
+    pub observations: Arc<[CapacityObservation]>,
 }
 
-/// An autoscaled set of identical nodes. [`NodePool::owns`] defines membership.
-#[derive(Clone, Debug, PartialEq)]
+/// An autoscaled set of nodes. [`NodePool::owns`] defines membership.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodePool {
     pub name: String,
-    /// The spec that the pool's nodes register with, apart from the name.
+    /// The template of the offering by which the pool grows without a [`LaunchRequest`].
     pub node: Arc<NodeSpec>,
     /// Number of existing nodes, including those under repair.
     pub nodes: u32,
@@ -122,6 +126,10 @@ pub struct NodePool {
     pub price_per_hour: f64,
     /// The earliest time to retry after a denied request, or 0 if none was denied recently.
     pub denied_until_ms: u64,
+    /// Sorted by id.
+    pub offerings: Vec<PoolOffering>,
+    /// The pause, spending limit or provider's error that currently hinders launches.
+    pub obstacle: Option<PoolWait>,
 }
 
 impl NodePool {
@@ -157,6 +165,8 @@ pub struct Proposal {
     /// lower one releases idle nodes once, and does not affect nodes that arrive later. Pools that are not named stay
     /// unchanged. Targets are clamped to the pool's bounds, and no node is taken from a job.
     pub pools: BTreeMap<String, u32>,
+    /// How pools grow to their targets, most important first. Other growth takes the cheapest available on-demand offering.
+    pub launches: Vec<LaunchRequest>,
     /// Idle nodes to keep when their pool shrinks, such as those waiting for the other nodes of a gang.
     pub keep_nodes: BTreeSet<NodeId>,
     /// When the policy wants another round even if nothing happens.

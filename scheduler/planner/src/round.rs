@@ -19,6 +19,7 @@ use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::holds::CapacityHolds;
 use crate::guarantees::overload::QueueOverload;
 use crate::index::pending::{PendingTeamQueue, RequestGroupRef};
+use crate::launches::plan_launches;
 use crate::node_reservations::reservation_or_suspension_wait;
 use crate::place::JobPlacement;
 use crate::policy::{ClusterSnapshot, PolicyAction, PriorityPreemption, Proposal, ProposedBundle};
@@ -340,7 +341,7 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
-    /// Copies the proposal's pool targets, clamped to their bounds, and its wake-up time into the plan.
+    /// Copies the proposal's pool targets, clamped to their bounds, its launches and its wake-up time into the plan.
     fn set_pool_targets_and_wake(&mut self, proposal: &Proposal) {
         for (name, &target) in &proposal.pools {
             let Some(pool) = self.view.pools.iter().find(|pool| pool.name == *name) else {
@@ -350,6 +351,7 @@ impl<'a> SchedulingRound<'a> {
             let target = target.min(pool.max_nodes).max(pool.min_nodes);
             self.plan.pools.insert(name.clone(), target);
         }
+        plan_launches(self.view, &proposal.launches, &mut self.plan);
         self.plan.keep_nodes.clone_from(&proposal.keep_nodes);
         let Some(mut wake_ms) = proposal.wake_ms.filter(|&at_ms| at_ms > self.view.now_ms) else {
             return;

@@ -292,6 +292,7 @@ fn is_bulk(request: &Request) -> bool {
             | Request::ListNodes
             | Request::ListHoldings(_)
             | Request::ListTeams
+            | Request::ListPools
             | Request::Overview(_)
             | Request::GetConfig
             | Request::ApplyConfig { .. }
@@ -315,6 +316,7 @@ fn min_cluster_version(request: &Request) -> u32 {
         Request::ChangePolicy { change, .. } if change.min_cluster_version() >= RELEASE_0_3 => {
             change.min_cluster_version()
         }
+        Request::ApplyConfig { config, .. } if !config.pools.is_empty() => RELEASE_0_5,
         Request::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
         Request::RecordReplay(_)
         | Request::ChangeNode { .. }
@@ -327,7 +329,10 @@ fn min_cluster_version(request: &Request) -> u32 {
         | Request::RecordSupply(_)
         | Request::ListImports
         | Request::ListUploads => SETUP_SINCE,
-        Request::FindS3Program { .. } => RELEASE_0_5,
+        Request::FindS3Program { .. }
+        | Request::ListPools
+        | Request::PausePool { .. }
+        | Request::ResumePool { .. } => RELEASE_0_5,
         Request::ListScripts { .. } | Request::ResealScript(_) => GUARANTEES_SINCE,
         Request::ListServices
         | Request::Route(_)

@@ -1,5 +1,8 @@
 //! Settings of a replica. Times are milliseconds.
 
+use std::collections::BTreeMap;
+
+use berth_types::pool::ProviderKind;
 use berth_types::{MasterId, MasterInfo};
 
 use super::object_store::SiteStore;
@@ -62,11 +65,21 @@ pub struct ReplicaConfig {
     pub trial_ms: u64,
     /// Bounds of one planning round.
     pub plan_limits: PlanLimits,
-    /// Autoscaled node pools.
+    /// The `[[pools]]` tables. The site file's pools are in the state.
     pub pools: Vec<PoolConfig>,
+    /// The `[providers.NAME]` tables.
+    pub providers: BTreeMap<String, ProviderConfig>,
     /// Which health warnings take hardware out of service, and which are ignored.
     pub health: HealthRules,
     pub site_store: Option<SiteStore>,
+}
+
+/// What a replica knows about a provider. Programs and keys stay in the shell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProviderConfig {
+    pub kind: ProviderKind,
+    /// The shell answers every call within this time.
+    pub timeout_ms: u64,
 }
 
 /// The initial identity and membership of a new cluster.
@@ -110,6 +123,7 @@ impl Default for ReplicaConfig {
                 ..PlanLimits::default()
             },
             pools: Vec::new(),
+            providers: BTreeMap::new(),
             health: HealthRules::default(),
             site_store: None,
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{AgentReport, CloseCause, Directive};
 use berth_api::{BackupStatus, Request, Response};
 use berth_raft::PersistBatch;
+use berth_types::pool::{PoolSpec, ProviderCall, ProviderError, ProviderReply};
 use berth_types::{ClusterEvent, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
 use bytes::Bytes;
 
@@ -89,6 +90,11 @@ pub enum Input {
         /// Whether the provider succeeded. After a launch, the node is then booting.
         ok: bool,
     },
+    /// Answer to [`Effect::CallProvider`].
+    ProviderAnswer {
+        id: u64,
+        result: Result<ProviderReply, ProviderError>,
+    },
     /// Answer to [`Effect::AskStore`].
     StoreAnswer(Box<StoreAnswer>),
     /// Answer to [`Effect::CheckState`]: the first broken invariant.
@@ -140,6 +146,8 @@ pub enum Effect {
         node: String,
         request: ProviderRequest,
     },
+    /// Call a pool's provider off the event loop, then feed [`Input::ProviderAnswer`], also after a failure or timeout.
+    CallProvider(Box<PoolCall>),
     /// Run this on an object store off the event loop, then feed [`Input::StoreAnswer`], also after a failure.
     AskStore(Box<StoreRequest>),
     /// Answer a client of this master.
@@ -180,6 +188,18 @@ pub enum Effect {
     CheckState(Box<State>),
     /// The replica has stopped permanently, with a message for the operator.
     Stopped(String),
+}
+
+/// A call to a pool's provider. This or a later leader may repeat it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PoolCall {
+    /// Repeated in the answer, and never reused by this process.
+    pub id: u64,
+    pub pool: String,
+    pub spec: Arc<PoolSpec>,
+    /// Marks the instances of this cluster.
+    pub cluster_tag: String,
+    pub call: ProviderCall,
 }
 
 /// A query against the history of finished jobs.

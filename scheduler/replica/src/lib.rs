@@ -71,8 +71,8 @@ use thiserror::Error;
 
 pub use calls::CallOrigin;
 pub use clock::{ClockReport, MAX_CLOCK_DIFFERENCE_MS};
-pub use config::{Bootstrap, ReplicaConfig};
-pub use io::{Effect, HistoryLookup, Input};
+pub use config::{Bootstrap, ProviderConfig, ReplicaConfig};
+pub use io::{Effect, HistoryLookup, Input, PoolCall};
 pub use peer::{PeerDecodeError, PeerMessage};
 pub use pools::{PoolConfig, ProviderRequest};
 pub use reads::{PreparedRead, ReadCost};

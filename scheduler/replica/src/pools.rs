@@ -27,6 +27,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::pool::{PoolSpec, ShapeOverrides, to_micros};
 use berth_types::{ApiError, DrainCause, ErrorKind, NodeDrain, NodeId, NodeSpec};
 
 use super::Effect;
@@ -124,6 +125,25 @@ struct ProviderBackoff {
 }
 
 impl PoolConfig {
+    /// The table as a pool with one on-demand offering.
+    pub fn to_spec(&self) -> PoolSpec {
+        let gpu = self.node.gpus.first();
+        PoolSpec {
+            price_micros: Some(to_micros(self.price_per_hour)),
+            min_nodes: self.min_nodes,
+            max_nodes: self.max_nodes,
+            boot_ms: self.boot_ms,
+            shape: ShapeOverrides {
+                gpus: u32::try_from(self.node.gpus.len()).ok(),
+                gpu_model: gpu.map(|gpu| gpu.model.clone()),
+                gpu_mem_bytes: gpu.map(|gpu| gpu.mem_bytes),
+                millicpu: Some(self.node.millicpu),
+                mem_bytes: Some(self.node.mem_bytes),
+            },
+            ..PoolSpec::default()
+        }
+    }
+
     fn owns(&self, node: &Node) -> bool {
         belongs_to_pool(&self.name, &node.spec)
     }
@@ -216,7 +236,9 @@ impl PoolManager {
             boot_ms: pool.boot_ms,
             price_per_hour: pool.price_per_hour,
             denied_until_ms: self.backoff_until_ms(pool, now_ms).unwrap_or(0),
+            ..NodePool::default()
         }
+        .with_single_offering()
     }
 
     /// The spec of the pool's nodes. Prefers the last observed one, even if no node is left, since the configuration

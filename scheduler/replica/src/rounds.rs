@@ -222,6 +222,7 @@ impl Leader<'_> {
                 .pools
                 .policy_views(&self.config.pools, self.state, now_ms),
             telemetry: self.agents.telemetry().clone(),
+            observations: Default::default(),
         });
         out.push(Effect::AskPolicy { round, view });
         true

@@ -25,6 +25,7 @@ mod operations;
 mod orphans;
 mod outbox;
 mod pods;
+mod pools;
 mod ports;
 mod queues;
 mod roles;
@@ -82,6 +83,7 @@ impl State {
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);
         operations::check(self, &mut report);
+        pools::check(self, &mut report);
         dependencies::check(self, &rebuilt, &mut report);
         orphans::check(self, &mut report);
         outbox::check(self, &mut report);

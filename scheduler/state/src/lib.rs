@@ -55,6 +55,7 @@ pub mod health;
 pub mod ledger;
 pub mod operations;
 pub mod outputs;
+pub mod pools;
 pub mod query;
 pub mod reboot;
 mod records;

@@ -7,14 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::State;
 use crate::outputs::{NodeOutputs, OutputStep};
+use crate::pools::{PoolStatus, PoolUpdate};
 use crate::records::persistent;
+
+pub use berth_types::pool::{InstancePhase, PoolInstance};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingOperations {
     /// Masters to remove, each with the successor that must become a voter first, if it has one.
     #[serde(with = "persistent::map")]
     pub retiring: OrdMap<MasterId, Option<MasterId>>,
-    /// Instances that are entering or leaving their pool, by node name. A node in service has no record.
+    /// The instances of all pools, by node name.
     #[serde(with = "persistent::map")]
     pub instances: OrdMap<String, PoolInstance>,
     /// The last two batch splits of rebalanced jobs, oldest first. Recording a split drops those of ended attempts.
@@ -23,6 +26,8 @@ pub struct PendingOperations {
     /// Where the outputs of pools' nodes have gone.
     #[serde(default, with = "persistent::map")]
     pub outputs: OrdMap<NodeId, NodeOutputs>,
+    #[serde(default, with = "persistent::map")]
+    pub pools: OrdMap<String, PoolStatus>,
 }
 
 /// How the ranks of a gang divide each batch. A rank that misses it trains on the wrong samples.
@@ -37,26 +42,6 @@ pub struct BatchSplit {
     pub parts: Vec<u32>,
 }
 
-/// A machine that a pool's provider creates or deletes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolInstance {
-    pub pool: String,
-    pub phase: InstancePhase,
-}
-
-/// The lifecycle phase of a pool instance. Stored in the log, so variants are append-only.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum InstancePhase {
-    /// The provider may have been asked to create the instance.
-    Launching,
-    /// The instance exists, but its agent has not registered.
-    Booting,
-    /// The node is drained for scale-down, and can still return to service.
-    Draining,
-    /// The provider may have been asked to delete the instance, so it takes no more work.
-    Terminating,
-}
-
 /// A change to [`PendingOperations`]. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationStep {
@@ -66,8 +51,9 @@ pub enum OperationStep {
         /// The master that must become a voter first.
         successor: Option<MasterId>,
     },
-    /// Sets or deletes the record of the instance with this node name.
-    SetInstance(String, Option<PoolInstance>),
+    /// Sets or deletes the record of the instance with this node name. `apply` sets its `since_ms`, and keeps its first
+    /// `granted_ms`.
+    SetInstance(String, Option<Box<PoolInstance>>),
     /// All ranks of this job are to change their parts of a batch.
     SplitBatch(JobId, BatchSplit),
     /// A step in saving the outputs of a node. It has no effect once that drain has ended.
@@ -76,6 +62,8 @@ pub enum OperationStep {
         drained_ms: u64,
         step: OutputStep,
     },
+    /// Changes the pool of this name.
+    UpdatePool(String, PoolUpdate),
 }
 
 impl PendingOperations {
@@ -108,8 +96,9 @@ impl State {
                     Some(node) if !node.lost => InstancePhase::Draining,
                     _ => InstancePhase::Booting,
                 };
-                self.operations.instances.insert(name, instance);
             }
+            instance.is_restored = true;
+            self.operations.instances.insert(name, instance);
         }
     }
 }

@@ -60,6 +60,7 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
         estimates,
         pools: Arc::default(),
         telemetry: Default::default(),
+        observations: Default::default(),
     }
 }
 

@@ -96,6 +96,7 @@ impl SnapshotBuilder {
             estimates: JobEstimates::new(),
             pools: Arc::default(),
             telemetry: Default::default(),
+            observations: Default::default(),
         }
     }
 }

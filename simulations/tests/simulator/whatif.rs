@@ -105,6 +105,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
         estimates: Default::default(),
         pools: Default::default(),
         telemetry: Default::default(),
+        observations: Default::default(),
     };
     let bundles =
         berth_planner::decide(&mut Fifo::default(), &view, &PlanLimits::default()).bundles;

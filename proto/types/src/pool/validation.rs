@@ -17,7 +17,7 @@ const MAX_TEMPLATE_BYTES: usize = 256;
 const MAX_LABEL_BYTES: usize = 4_096;
 const MAX_BOOT_MS: u64 = 86_400_000;
 /// A million per hour, so that the sum over all nodes fits into 64 bits.
-const MAX_PRICE_MICROS: u64 = 1_000_000_000_000;
+pub const MAX_PRICE_MICROS: u64 = 1_000_000_000_000;
 
 fn within_pool(name: &str, errors: Vec<ValidationError>) -> Vec<ValidationError> {
     let table = format!("pools.{name:.64}");

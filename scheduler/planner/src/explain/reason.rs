@@ -44,6 +44,20 @@ pub enum WaitCode {
     Policy,
     /// Scheduling is stopped by an alarm.
     Alarm,
+    /// A pool is booting nodes for the job.
+    NodesBooting,
+    /// A pool's provider has no capacity or quota left.
+    NoCapacity,
+    /// A pool's provider has failed otherwise.
+    ProviderError,
+    /// An operator or failed boots have paused a pool.
+    PoolPaused,
+    /// A pool would exceed its `max_nodes`.
+    PoolMaxNodes,
+    /// A pool would exceed its spending limit.
+    PoolSpendingLimit,
+    /// The policy waits for spot capacity.
+    WaitingForSpot,
     /// A team, QOS or queue setting blocks the job. Holds Slurm's name for the reason.
     Team(&'static str),
 }
@@ -64,6 +78,13 @@ impl WaitCode {
             WaitCode::NodeDown => "NodeDown",
             WaitCode::Policy => "Policy",
             WaitCode::Alarm => "Alarm",
+            WaitCode::NodesBooting => "NodesBooting",
+            WaitCode::NoCapacity => "NoCapacity",
+            WaitCode::ProviderError => "ProviderError",
+            WaitCode::PoolPaused => "PoolPaused",
+            WaitCode::PoolMaxNodes => "PoolMaxNodes",
+            WaitCode::PoolSpendingLimit => "PoolSpendingLimit",
+            WaitCode::WaitingForSpot => "WaitingForSpot",
             WaitCode::Team(code) => code,
         }
     }

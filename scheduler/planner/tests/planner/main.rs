@@ -4,6 +4,7 @@
 mod cost;
 mod datasets;
 mod idle;
+mod launches;
 mod overtaking;
 mod partitions;
 mod properties;

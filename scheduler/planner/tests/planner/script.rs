@@ -235,17 +235,21 @@ impl PlannerScript {
         node.labels
             .insert(POOL_LABEL.to_owned(), words[0].to_owned());
         self.cluster.pools.retain(|pool| pool.name != words[0]);
-        self.cluster.pools.push(NodePool {
-            name: words[0].to_owned(),
-            node: Arc::new(node),
-            nodes: 0,
-            provisioning: options.number("coming", 0),
-            min_nodes: 0,
-            max_nodes: options.number("max", 9),
-            boot_ms: 60_000,
-            price_per_hour: 1.0,
-            denied_until_ms: 0,
-        });
+        self.cluster.pools.push(
+            NodePool {
+                name: words[0].to_owned(),
+                node: Arc::new(node),
+                nodes: 0,
+                provisioning: options.number("coming", 0),
+                min_nodes: 0,
+                max_nodes: options.number("max", 9),
+                boot_ms: 60_000,
+                price_per_hour: 1.0,
+                denied_until_ms: 0,
+                ..NodePool::default()
+            }
+            .with_single_offering(),
+        );
     }
 
     fn propose(&mut self, words: &[&str]) -> String {

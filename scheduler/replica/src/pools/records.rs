@@ -68,7 +68,7 @@ impl PoolManager {
                     self.terminating
                         .add(&pool.name, name, self.removals_from_ms);
                 }
-                InstancePhase::Booting | InstancePhase::Draining => {}
+                InstancePhase::Booting | InstancePhase::Draining | InstancePhase::Running => {}
             }
         }
     }
@@ -130,9 +130,12 @@ impl Leader<'_> {
         let instance = phase.map(|phase| PoolInstance {
             pool: pool.name.clone(),
             phase,
+            ..PoolInstance::default()
         });
-        let command =
-            Command::RecordOperation(OperationStep::SetInstance(name.to_owned(), instance));
+        let command = Command::RecordOperation(OperationStep::SetInstance(
+            name.to_owned(),
+            instance.map(Box::new),
+        ));
         let is_queued = self.proposals.try_push(command, None);
         if is_queued {
             let counts = &mut self.pools.records.counts;

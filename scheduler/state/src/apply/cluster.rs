@@ -6,6 +6,7 @@ pub(super) mod masters;
 pub(super) mod node_reservations;
 pub(super) mod notifications;
 pub(super) mod operations;
+pub(super) mod pools;
 pub(super) mod queues;
 pub(super) mod rollout;
 pub(super) mod secrets;

@@ -105,6 +105,9 @@ pub struct Node {
     /// The ports of orphans, which an attempt in the backup may lease as well. Derived.
     #[serde(skip)]
     pub orphan_ports: BTreeSet<(u16, TaskKey)>,
+    /// A pool's provider has confirmed the machine's end, and no other has registered under its name since.
+    #[serde(default)]
+    pub instance_ended: bool,
 }
 
 /// The grace period after a restore. Agents may need the addresses of the new masters, and their tasks keep running
@@ -176,6 +179,7 @@ impl Node {
             agent_spec: None,
             orphans: BTreeSet::new(),
             orphan_ports: BTreeSet::new(),
+            instance_ended: false,
         }
     }
 

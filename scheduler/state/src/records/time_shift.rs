@@ -134,6 +134,7 @@ impl State {
         // Teams' usage is settled by the old clock, so that they are not charged for the jump.
         self.update_charges();
         self.teams.discharge_all(self.time_ms);
+        self.shift_pools(shift);
         self.time_ms = now_ms;
 
         if self.cluster_version >= QUEUE_LIMITS_SINCE {
@@ -212,6 +213,18 @@ impl State {
         });
         for_each_value(&mut self.accounts, |account| {
             Arc::make_mut(account).shift(shift);
+        });
+    }
+
+    /// Providers bill for the time in which no master ran, so a step forward is charged. A step back refunds nothing.
+    fn shift_pools(&mut self, shift: TimeShift) {
+        let before_ms = self.time_ms;
+        for_each_value(&mut self.operations.pools, |status| {
+            status.spending.settle(before_ms);
+            status.spending.settle(shift.now_ms);
+        });
+        for_each_value(&mut self.operations.instances, |instance| {
+            shift.apply(&mut instance.since_ms)
         });
     }
 

@@ -19,6 +19,7 @@ mod make;
 mod notifications;
 mod operations;
 mod pods;
+mod pools;
 mod queries;
 mod random;
 mod recovery;

@@ -42,8 +42,12 @@ fn terminate() -> Command {
     let instance = PoolInstance {
         pool: "burst".into(),
         phase: InstancePhase::Terminating,
+        ..PoolInstance::default()
     };
-    Command::RecordOperation(OperationStep::SetInstance("burst-0".into(), Some(instance)))
+    Command::RecordOperation(OperationStep::SetInstance(
+        "burst-0".into(),
+        Some(Box::new(instance)),
+    ))
 }
 
 /// The snapshot of a cluster of three masters after these commands.
@@ -116,4 +120,5 @@ fn restore_cancels_retirements_and_terminations() {
     // The instance has no registered node, so it counts as booting again.
     let instance = &state.operations.instances["burst-0"];
     assert_eq!(instance.phase, InstancePhase::Booting);
+    assert!(instance.is_restored);
 }

@@ -58,6 +58,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     samples.push(("RenewWindows", Command::RenewWindows));
     samples.extend(maintenance_commands());
     samples.extend(crate::operations::commands());
+    samples.extend(crate::pools::commands());
     samples.extend(crate::job_stores::commands());
     samples.push((
         "OpenBackfillWindows",

@@ -65,6 +65,7 @@ impl PackingEpisode {
                 estimates: JobEstimates::new(),
                 pools: Arc::default(),
                 telemetry: Default::default(),
+                observations: Default::default(),
             },
             requests: groups.map(PackingRequest::for_worker).collect(),
             workload: experiment.workload.clone(),

@@ -308,7 +308,7 @@ impl Transition<'_> {
     }
 
     /// A lost node keeps its orphans until it is back, an operator fences it, or they are cancelled.
-    pub(super) fn fence_orphans(&mut self, node: NodeId, by_operator: bool) {
+    pub(in crate::apply) fn fence_orphans(&mut self, node: NodeId, by_operator: bool) {
         let keys = self.state.nodes.get(&node).map(|node| node.orphans.clone());
         for key in keys.unwrap_or_default() {
             if by_operator {

@@ -44,6 +44,7 @@ impl Transition<'_> {
             return Err(Rejection::TooManyQueues(MAX_QUEUES));
         }
         let mut errors = [config.validate(), deletion_errors(self.state, &config)].concat();
+        errors.extend(self.state.provider_change_errors(&config));
         if !errors.is_empty() {
             errors.truncate(MAX_ERRORS);
             return Err(Rejection::BadConfig(errors));
@@ -55,6 +56,7 @@ impl Transition<'_> {
             pluralise(config.teams.len(), "team"),
             config.qos.len()
         );
+        self.state.replace_pools(&before, &config);
         // Running jobs are charged to their teams. Remove those charges under the old tree of teams, and add them
         // again under the new one below.
         self.state.update_charges();

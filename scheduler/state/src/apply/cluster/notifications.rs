@@ -78,6 +78,7 @@ fn operator_trigger(kind: &str) -> Option<NotifyTrigger> {
         | "node.healthy"
         | "gpu.quarantined"
         | "gpu.healthy"
+        | "pool.paused"
         | "node.outputs_not_saved" => Some(NotifyTrigger::Nodes),
         _ => kind.starts_with("policy.").then_some(NotifyTrigger::Policy),
     }

@@ -5,7 +5,7 @@ use berth_types::{JobId, MasterId, NodeId};
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
-use crate::operations::{BatchSplit, InstancePhase, OperationStep};
+use crate::operations::{BatchSplit, OperationStep};
 use crate::outputs::OutputStep;
 
 impl Transition<'_> {
@@ -13,20 +13,14 @@ impl Transition<'_> {
         &mut self,
         step: &OperationStep,
     ) -> Result<(), Rejection> {
-        let instances = &mut self.state.operations.instances;
         match step {
             OperationStep::RetireMaster { id, successor } => {
                 return self.retire_master(*id, *successor);
             }
-            OperationStep::SetInstance(name, Some(instance)) => {
-                instances.insert(name.clone(), instance.clone());
-                if instance.phase == InstancePhase::Terminating {
-                    self.record_termination(name);
-                }
+            OperationStep::SetInstance(name, instance) => {
+                self.set_instance(name, instance.as_deref())
             }
-            OperationStep::SetInstance(name, None) => {
-                instances.remove(name);
-            }
+            OperationStep::UpdatePool(pool, update) => self.update_pool(pool, update),
             OperationStep::SplitBatch(job, split) => self.split_batch(*job, split),
             OperationStep::SaveOutputs {
                 node,
@@ -37,7 +31,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    fn record_termination(&mut self, name: &str) {
+    pub(super) fn record_termination(&mut self, name: &str) {
         let now = self.now();
         if let Some(node) = self.state.node_named(name).cloned() {
             let outputs = self.state.operations.outputs.entry(node.id).or_default();

@@ -45,11 +45,15 @@ impl Transition<'_> {
         Ok(())
     }
 
+    fn is_terminating(&self, name: &str) -> bool {
+        let instance = self.state.operations.instances.get(name);
+        instance.is_some_and(|instance| instance.phase == InstancePhase::Terminating)
+    }
+
     /// Drains a node whose instance may be deleted already. A drain by the leader could come after the next plan.
     fn drain_if_terminating(&mut self, name: &str) {
-        let instance = self.state.operations.instances.get(name);
         if self.state.cluster_version >= RELEASE_0_5
-            && instance.is_some_and(|instance| instance.phase == InstancePhase::Terminating)
+            && self.is_terminating(name)
             && let Some(node) = self.state.node_named(name)
             && node.drain.is_none()
         {
@@ -101,6 +105,7 @@ impl Transition<'_> {
         self.touched_nodes.insert(id);
         if let Some(node) = self.state.node_mut(id) {
             node.incarnation = incarnation;
+            node.instance_ended = false;
             node.fenced = false;
             if was_lost {
                 node.lost = false;
@@ -236,9 +241,17 @@ impl Transition<'_> {
             0 => String::new(),
             count => format!(", with tasks of {}", pluralise(count, "job")),
         };
-        let text = format!("is lost{jobs_text}: {}", truncate_reason(reason));
-        self.node_event("node.lost", id, &text);
-        if !is_planned {
+        // A termination gets its own event once the provider confirms it.
+        let is_terminating = self
+            .state
+            .nodes
+            .get(&id)
+            .is_some_and(|node| self.is_terminating(node.name()));
+        if !is_terminating {
+            let text = format!("is lost{jobs_text}: {}", truncate_reason(reason));
+            self.node_event("node.lost", id, &text);
+        }
+        if !is_planned && !is_terminating {
             self.penalise_node_loss(id);
         }
         self.end_uptime(id);
@@ -248,6 +261,35 @@ impl Transition<'_> {
         }
         self.refresh_all_store_needs();
         Ok(())
+    }
+
+    /// Takes a node out of service whose machine no longer exists. No job waits for it, whatever its `on_lost_node`.
+    pub(in crate::apply) fn terminate_node(&mut self, id: NodeId, reason: &str) {
+        let now = self.now();
+        let Some(node) = self.state.node_mut(id) else {
+            return;
+        };
+        let was_lost = node.lost;
+        if !was_lost {
+            node.since_ms = now;
+        }
+        node.lost = true;
+        node.fenced = true;
+        node.instance_ended = true;
+        node.reason = truncate_reason(reason);
+        let text = format!("is terminated: {}", node.reason);
+        let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
+        self.touched_nodes.insert(id);
+        self.node_event("node.terminated", id, &text);
+        if !was_lost {
+            self.end_uptime(id);
+        }
+        self.drop_nominations_on(id);
+        self.fence_orphans(id, /* by_operator */ true);
+        for job in jobs {
+            self.lose_tasks(job, id);
+        }
+        self.refresh_all_store_needs();
     }
 
     /// Applies an operator's drain, or lifts it if `drain` is `None`. Lifting a reboot's own drain cancels the reboot.

@@ -182,7 +182,9 @@ impl SimPools {
                     boot_ms: config.boot_ms,
                     price_per_hour: config.price_per_hour,
                     denied_until_ms: state.denied_until_ms,
+                    ..NodePool::default()
                 }
+                .with_single_offering()
             });
             pools.collect()
         });

@@ -165,6 +165,7 @@ impl SimEngine<'_> {
             estimates: self.estimates.clone(),
             pools: self.pools.snapshot(&self.settings.cluster),
             telemetry: self.health.telemetry.clone(),
+            observations: Default::default(),
         };
         let limits = &self.settings.limits;
         let plan = match policy {

@@ -61,6 +61,7 @@ impl<'a> SimEngine<'a> {
             estimates: self.estimates.clone(),
             pools: self.pools.snapshot(&self.settings.cluster),
             telemetry: Default::default(),
+            observations: Default::default(),
         };
         let limits = PlanLimits {
             // All the jobs must be placed in this one round.

@@ -1,0 +1,134 @@
+//! What a pool can rent, what has happened to recent launches, and what a policy asks to launch.
+
+use std::sync::Arc;
+
+use berth_types::pool::OfferingId;
+use berth_types::{JobId, NodeSpec};
+
+use super::NodePool;
+use crate::{WaitCode, WaitReason};
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PoolOffering {
+    pub id: OfferingId,
+    /// The spec of a new node, apart from its name.
+    pub template: Arc<NodeSpec>,
+    /// `None` if unknown.
+    pub price_per_hour: Option<f64>,
+    /// The earliest time to retry after a refusal, or 0.
+    pub unavailable_until_ms: u64,
+    /// This offering's part of [`NodePool::provisioning`].
+    pub booting: u32,
+}
+
+/// Something that the cluster has seen of an offering's capacity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CapacityObservation {
+    /// Grows with each observation, so that a policy learns from each once.
+    pub seq: u64,
+    pub at_ms: u64,
+    pub pool: String,
+    pub offering: OfferingId,
+    pub outcome: CapacityOutcome,
+    /// The number of nodes.
+    pub count: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CapacityOutcome {
+    Granted,
+    Refused,
+    Reclaimed,
+    /// The cluster gave the nodes back.
+    Released,
+}
+
+/// Nodes to launch together or not at all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LaunchRequest {
+    pub pool: String,
+    pub offering: OfferingId,
+    pub count: u32,
+    /// The job that needs them.
+    pub job: Option<JobId>,
+}
+
+/// Why a job waits for a pool's nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PoolWait {
+    Booting,
+    /// With the provider's error.
+    NoCapacity(String),
+    ProviderError(String),
+    /// With the reason for the pause.
+    Paused(String),
+    MaxNodes,
+    SpendingLimit,
+    /// The policy prefers waiting for spot capacity to renting on demand.
+    Spot,
+}
+
+impl PoolWait {
+    pub fn reason(&self, pool: &str) -> WaitReason {
+        let (code, text) = match self {
+            Self::Booting => (WaitCode::NodesBooting, "is booting nodes"),
+            Self::NoCapacity(_) => (WaitCode::NoCapacity, "gets no capacity from its provider"),
+            Self::ProviderError(_) => (WaitCode::ProviderError, "cannot launch nodes"),
+            Self::Paused(_) => (WaitCode::PoolPaused, "is paused"),
+            Self::MaxNodes => (WaitCode::PoolMaxNodes, "would exceed its `max_nodes`"),
+            Self::SpendingLimit => (
+                WaitCode::PoolSpendingLimit,
+                "would exceed its spending limit",
+            ),
+            Self::Spot => (WaitCode::WaitingForSpot, "waits for spot capacity"),
+        };
+        let mut text = format!("pool {pool} {text}");
+        if let Self::NoCapacity(detail) | Self::ProviderError(detail) | Self::Paused(detail) = self
+            && !detail.is_empty()
+        {
+            text = format!("{text}: {detail}");
+        }
+        WaitReason::new(code, text)
+    }
+
+    /// What would let the job start.
+    pub fn remedy(&self, pool: &str) -> String {
+        match self {
+            Self::Booting => "wait for the nodes to register".to_owned(),
+            Self::NoCapacity(_) => {
+                format!("wait for the next try, or give pool {pool} more instance types or zones")
+            }
+            Self::ProviderError(_) => "fix the error that `berth pools` shows".to_owned(),
+            Self::Paused(_) => format!("fix the cause, and run `berth pool resume {pool}`"),
+            Self::MaxNodes => format!("wait for other jobs, or raise `max_nodes` of pool {pool}"),
+            Self::SpendingLimit => format!("raise `spending_limit` of pool {pool}"),
+            Self::Spot => "wait, or submit the job with a `deadline` or without `spot`".to_owned(),
+        }
+    }
+}
+
+impl NodePool {
+    pub fn offering(&self, id: &OfferingId) -> Option<&PoolOffering> {
+        self.offerings.iter().find(|offering| offering.id == *id)
+    }
+
+    /// True if the pool may ask its provider for this offering now, given room below `max_nodes`.
+    pub fn is_available(&self, offering: &PoolOffering, now_ms: u64) -> bool {
+        let is_stopped = matches!(
+            self.obstacle,
+            Some(PoolWait::Paused(_) | PoolWait::SpendingLimit)
+        );
+        !is_stopped && self.denied_until_ms.max(offering.unavailable_until_ms) <= now_ms
+    }
+
+    /// Gives the pool one on-demand offering, of its own node and price.
+    pub fn with_single_offering(mut self) -> Self {
+        self.offerings = vec![PoolOffering {
+            template: Arc::clone(&self.node),
+            price_per_hour: Some(self.price_per_hour),
+            booting: self.provisioning,
+            ..PoolOffering::default()
+        }];
+        self
+    }
+}

@@ -1,0 +1,175 @@
+//! What the log knows about each pool, beside the [records of its instances](PoolInstance).
+
+mod spending;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::pool::{
+    InstancePhase, OfferingId, PoolInstance, PoolPause, PoolSpec, ProviderCatalogue, ProviderError,
+    ProviderFailure,
+};
+use berth_types::{DrainCause, NodeSpec};
+use serde::{Deserialize, Serialize};
+
+use crate::{Node, State};
+
+pub use spending::PoolSpending;
+
+/// This many launches in a row with a failed boot pause a pool of the site file.
+pub const MAX_FAILED_LAUNCHES: usize = 3;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolStatus {
+    /// The last configuration, which outlives the pool's removal so that its instances can still be terminated.
+    pub spec: Arc<PoolSpec>,
+    /// Grows whenever the configuration begins to launch other nodes. An instance of an earlier one is outdated.
+    pub revision: u32,
+    /// The pool has left the site file.
+    pub is_removed: bool,
+    pub catalogue: Option<Arc<ProviderCatalogue>>,
+    /// The nameless spec with which nodes of this revision have registered, by instance type.
+    pub observed: BTreeMap<String, Arc<NodeSpec>>,
+    /// The keys of the last launches with a failed boot since a good one; at most [`MAX_FAILED_LAUNCHES`].
+    pub failed_launches: Vec<String>,
+    /// All nodes that ever failed to boot.
+    pub failed_boots: u64,
+    pub pause: Option<PoolPause>,
+    pub last_error: Option<ProviderFailure>,
+    pub spending: PoolSpending,
+}
+
+/// A change to a pool. One that no longer applies has no effect. Stored in the log, so variants are append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PoolUpdate {
+    /// Records a `[[pools]]` table of the leader, unless the site file has a pool of that name.
+    Configure(Arc<PoolSpec>),
+    /// Deletes the status of a pool that has no instances and is not in the site file.
+    Forget,
+    /// Records all instances of a launch by node name, or none if a name is taken, the pool is paused or removed, or it
+    /// would exceed `max_nodes`.
+    BeginLaunch(BTreeMap<String, PoolInstance>),
+    /// The provider has confirmed that an instance is gone, so nothing runs on its node.
+    EndInstance {
+        node: String,
+        launch_key: String,
+        reason: String,
+    },
+    SetCatalogue {
+        revision: u32,
+        catalogue: Arc<ProviderCatalogue>,
+    },
+    /// Takes this node's spec as the template of its instance type.
+    ObserveNode(String),
+    FailBoot {
+        node: String,
+        launch_key: String,
+        reason: String,
+    },
+    /// A launch has brought nodes that work.
+    ConfirmBoot,
+    RecordError {
+        offering: Option<OfferingId>,
+        error: ProviderError,
+    },
+    ClearError,
+    Pause {
+        user: String,
+        reason: String,
+    },
+    Resume {
+        user: String,
+    },
+    /// Emits a warning about the pool.
+    Warn(String),
+}
+
+impl PoolStatus {
+    pub fn new(spec: Arc<PoolSpec>) -> Self {
+        Self {
+            spec,
+            ..Self::default()
+        }
+    }
+
+    pub fn offerings(&self) -> Vec<OfferingId> {
+        self.spec.offerings(self.catalogue.as_deref())
+    }
+
+    /// The nameless spec that a new node of this offering would have; `None` while its shape is unknown.
+    pub fn node_template(&self, pool: &str, offering: &OfferingId) -> Option<NodeSpec> {
+        let instance_type = &offering.instance_type;
+        let mut node = match self.observed.get(instance_type) {
+            Some(observed) => NodeSpec::clone(observed),
+            None => self
+                .spec
+                .shape_of(instance_type, self.catalogue.as_deref())?
+                .node_template(),
+        };
+        self.spec.label_node(pool, &mut node);
+        node.set_cloud(Some(self.spec.cloud_facts(offering)));
+        Some(node)
+    }
+
+    /// What is left of the spending limit in the current period; `None` without a limit.
+    pub fn remaining_micros(&self, now_ms: u64) -> Option<u64> {
+        let limit = self.spec.spending_limit?;
+        let spent = self.spending.spent_micros(limit.period, now_ms);
+        Some(limit.amount_micros.saturating_sub(spent))
+    }
+
+    /// Any change may be the cure for failed boots, but an operator's pause stays.
+    pub(crate) fn configure(&mut self, spec: &PoolSpec) {
+        self.is_removed = false;
+        if *self.spec == *spec {
+            return;
+        }
+        if !self.spec.launches_alike(spec) {
+            self.revision = self.revision.saturating_add(1);
+            self.catalogue = None;
+        }
+        self.spec = Arc::new(spec.clone());
+        self.observed.clear();
+        self.failed_launches.clear();
+        self.pause.take_if(|pause| pause.user.is_none());
+    }
+}
+
+impl State {
+    pub fn pool(&self, name: &str) -> Option<&PoolStatus> {
+        self.operations.pools.get(name)
+    }
+
+    /// The pools of the site file.
+    pub fn site_pools(&self) -> &BTreeMap<String, PoolSpec> {
+        &self.teams.config.pools
+    }
+
+    /// A pool's instances by node name. Visits the instances of all pools.
+    pub fn instances_of<'s>(
+        &'s self,
+        pool: &'s str,
+    ) -> impl Iterator<Item = (&'s String, &'s PoolInstance)> {
+        let instances = self.operations.instances.iter();
+        instances.filter(move |(_, instance)| instance.pool == pool)
+    }
+
+    /// True if a node is out of contact because its instance has ended, or is being ended.
+    pub fn is_terminated(&self, node: &Node) -> bool {
+        if !node.lost {
+            return false;
+        }
+        if node.instance_ended {
+            return true;
+        }
+        match self.operations.instances.get(node.name()) {
+            Some(instance) if instance.phase == InstancePhase::Terminating => true,
+            Some(instance) if instance.phase == InstancePhase::Draining => false,
+            // Earlier releases left no other trace of a scale-down.
+            _ => node
+                .drain
+                .as_ref()
+                .is_some_and(|drain| drain.cause() == DrainCause::ScaleDown),
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Tests the records of pools: launches, spending, pauses, terminated nodes and spot admission.
+
+use std::sync::Arc;
+
+use berth_fixtures::{HOUR_MS, TestCluster};
+use berth_state::Command;
+use berth_state::codec::{decode_state, encode_state};
+use berth_state::operations::OperationStep;
+use berth_state::pools::{PoolStatus, PoolUpdate};
+use berth_types::CalendarPeriod::{Day, Total};
+use berth_types::pool::{
+    CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance, PoolSpec,
+};
+use berth_types::{JobSpec, JobState, LostNodePolicy, SiteConfig};
+
+use crate::make;
+
+/// Named samples for the golden encoding tests.
+pub(crate) fn commands() -> Vec<(&'static str, Command)> {
+    vec![
+        ("ApplyPools", configure(spec())),
+        ("BeginLaunch", launch("a", &["p-0"])),
+        ("EndInstance", end("a")),
+    ]
+}
+
+fn spec() -> PoolSpec {
+    PoolSpec {
+        provider: "cloud".into(),
+        max_nodes: 3,
+        ..PoolSpec::default()
+    }
+}
+
+fn configure(spec: PoolSpec) -> Command {
+    let config = SiteConfig {
+        pools: [("p".into(), spec)].into(),
+        ..SiteConfig::default()
+    };
+    Command::ApplyConfig(Arc::new(config), None)
+}
+
+fn update(update: PoolUpdate) -> Command {
+    Command::RecordOperation(OperationStep::UpdatePool("p".into(), update))
+}
+
+fn instance(key: &str) -> PoolInstance {
+    PoolInstance {
+        pool: "p".into(),
+        launch_key: key.into(),
+        price_micros: Some(10),
+        ..PoolInstance::default()
+    }
+}
+
+fn launch(key: &str, nodes: &[&str]) -> Command {
+    let instances = nodes.iter().map(|name| (name.to_string(), instance(key)));
+    update(PoolUpdate::BeginLaunch(instances.collect()))
+}
+
+fn grant(at_ms: u64) -> Command {
+    let granted = PoolInstance {
+        phase: InstancePhase::Booting,
+        granted_ms: Some(at_ms),
+        ..instance("a")
+    };
+    Command::RecordOperation(OperationStep::SetInstance(
+        "p-0".into(),
+        Some(Box::new(granted)),
+    ))
+}
+
+fn end(key: &str) -> Command {
+    update(PoolUpdate::EndInstance {
+        node: "p-0".into(),
+        launch_key: key.into(),
+        reason: "reclaimed".into(),
+    })
+}
+
+/// A cluster whose pool `p` is launching `p-0` with the key `a`.
+fn launching() -> TestCluster {
+    let mut cluster = TestCluster::new();
+    cluster.commit_ok(configure(spec()));
+    cluster.commit_ok(launch("a", &["p-0"]));
+    cluster
+}
+
+fn status(cluster: &TestCluster) -> &PoolStatus {
+    cluster.state.pool("p").unwrap()
+}
+
+#[test]
+fn launch_is_recorded_whole_or_not_at_all() {
+    let mut cluster = launching();
+    cluster.commit_ok(launch("taken", &["p-0", "p-1"]));
+    cluster.commit_ok(launch("large", &["p-1", "p-2", "p-3"]));
+    assert_eq!(cluster.state.instances_of("p").count(), 1);
+    cluster.commit_ok(launch("b", &["p-1", "p-2"]));
+    assert_eq!(cluster.state.instances_of("p").count(), 3);
+}
+
+#[test]
+fn cost_runs_from_the_grant_to_the_end_and_restarts_each_period() {
+    let mut cluster = launching();
+    let midnight_ms = Day.containing(cluster.now_ms + 24 * HOUR_MS).end;
+    // The grant becomes known an hour late, and is recorded twice.
+    cluster.now_ms = midnight_ms - HOUR_MS;
+    cluster.commit_ok(grant(midnight_ms - 2 * HOUR_MS));
+    cluster.commit_ok(grant(midnight_ms - 2 * HOUR_MS));
+    cluster.now_ms = midnight_ms + 3 * HOUR_MS;
+    cluster.commit_ok(end("a"));
+
+    let state = decode_state(&encode_state(&cluster.state)).unwrap();
+    let spending = &state.pool("p").unwrap().spending;
+    let later_ms = cluster.now_ms + HOUR_MS;
+    assert_eq!(spending.spent_micros(Total, later_ms), 50);
+    assert_eq!(spending.spent_micros(Day, later_ms), 30);
+    assert_eq!(spending.spent_micros(Day, later_ms + 24 * HOUR_MS), 0);
+}
+
+#[test]
+fn three_failed_launches_pause_the_pool_until_it_changes() {
+    let mut cluster = launching();
+    for key in ["a", "a", "b", "c"] {
+        assert_eq!(status(&cluster).pause, None);
+        cluster.commit_ok(update(PoolUpdate::FailBoot {
+            node: "p-0".into(),
+            launch_key: key.into(),
+            reason: "it never registered".into(),
+        }));
+    }
+    cluster.commit_ok(launch("d", &["p-1"]));
+    assert_eq!(cluster.state.instances_of("p").count(), 1);
+    cluster.commit_ok(configure(PoolSpec {
+        launch_template: "repaired".into(),
+        ..spec()
+    }));
+    assert_eq!(status(&cluster).pause, None);
+    assert_eq!(status(&cluster).revision, 1);
+}
+
+#[test]
+fn pool_keeps_its_provider_while_it_has_instances() {
+    let mut cluster = launching();
+    cluster.commit(configure(PoolSpec {
+        provider: "other".into(),
+        ..spec()
+    }));
+    cluster.commit_ok(Command::ApplyConfig(Arc::default(), None));
+    cluster.commit_ok(update(PoolUpdate::Forget));
+    assert!(status(&cluster).is_removed);
+    assert_eq!(*status(&cluster).spec, spec());
+    cluster.commit_ok(end("a"));
+    cluster.commit_ok(update(PoolUpdate::Forget));
+    assert_eq!(cluster.state.pool("p"), None);
+}
+
+#[test]
+fn ended_instance_frees_its_jobs_and_leaves_a_template() {
+    let mut cluster = launching();
+    cluster.add_node(make::node("p-0", 2));
+    cluster.commit_ok(update(PoolUpdate::ObserveNode("p-0".into())));
+    let mut job = make::job("train", 1);
+    job.restart.on_lost_node = LostNodePolicy::Wait;
+    let job = cluster.submit(job).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    let is_terminated = |cluster: &TestCluster| {
+        cluster
+            .state
+            .is_terminated(cluster.state.node_named("p-0").unwrap())
+    };
+
+    cluster.commit_ok(end("earlier"));
+    assert_eq!(cluster.state.job(job).unwrap().state(), JobState::Running);
+    cluster.commit_ok(end("a"));
+    assert!(is_terminated(&cluster));
+    assert_eq!(cluster.state.job(job).unwrap().state(), JobState::Pending);
+    let template = status(&cluster).node_template("p", &OfferingId::default());
+    assert_eq!(template.unwrap().gpus.len(), 2);
+    cluster.add_node(make::node("p-0", 2));
+    assert!(!is_terminated(&cluster));
+}
+
+#[test]
+fn only_jobs_that_allow_it_start_on_a_spot_node() {
+    for spot in [false, true] {
+        let mut cluster = TestCluster::new();
+        let mut facts = CloudFacts::default();
+        facts.offering.capacity_type = CapacityType::Spot;
+        let mut node = make::node("p-0", 2);
+        node.set_cloud(Some(facts));
+        cluster.add_node(node);
+        let job = JobSpec {
+            spot,
+            ..make::job("train", 1)
+        };
+        let job = cluster.submit(job).unwrap();
+        cluster.commit(make::start(1, &[0]));
+        assert_eq!(cluster.state.job(job).unwrap().attempt.is_some(), spot);
+    }
+}
