@@ -15,12 +15,13 @@ BEGAN  := $(shell date +%s)
 
 # Tools that `cargo xtask tools` installed come before the machine's own.
 export PATH := $(CURDIR)/.deps/tools/bin:$(PATH)
+export BERTH_MOTO_PYTHON ?= $(CURDIR)/.deps/frameworks/cloud/bin/python
 export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: train test-storage bench-storage bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: train test-cloud test-storage bench-storage bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: prerequisites nextest venv libtorch prometheus
@@ -66,7 +67,7 @@ test: prerequisites ## test the pure cores, and each feature briefly on real pro
 
 # tests/tiers/suites.py defines the suites.
 SUITES         := system
-RELEASE_SUITES := packages frameworks kubernetes storage web-ui trainer traces
+RELEASE_SUITES := packages frameworks kubernetes storage cloud web-ui trainer traces
 
 test-suites: prerequisites ## run the suites of CONTRIBUTING.md in one pool; SUITES="system web-ui"
 	@$(PYTHON) tests/tiers/suites.py filter $(SUITES) > /dev/null
@@ -78,11 +79,12 @@ test-install: ## test that cargo install from git gives a working cluster; rebui
 test-published: ## reproduce published experiments; needs the traces in BERTH_TRACES
 test-serving: ## fine-tune a real model, serve it with llama.cpp and query it with OpenAI's client; needs 3 GB
 test-storage: ## test object storage against a real S3 server, with faults; needs micromamba
+test-cloud: ## test node pools against moto, an imitation of EC2, with faults; needs micromamba
 test-upgrade: ## the command lines of earlier releases against today's masters; builds those releases
-test-system test-long test-install test-published test-serving test-storage test-upgrade: test-%:
+test-system test-long test-install test-published test-serving test-storage test-cloud test-upgrade: test-%:
 	@$(MAKE) test-suites SUITES=$*
 
-test-release: ## test packages, accounts, frameworks, Kubernetes, storage, web UI, trainer and traces; needs Debian, 3 GB
+test-release: ## test packages, accounts, frameworks, Kubernetes, storage, EC2, web UI, trainer and traces; needs Debian, 3 GB
 	@$(MAKE) test-suites SUITES="$(RELEASE_SUITES)"
 
 test-all: ## every check and test; takes hours, and needs root
@@ -306,6 +308,9 @@ download-kubernetes:
 download-storage:
 	@$(call ENVIRONMENTS,storage)
 	@mkdir -p .deps/tools/bin && ln -sf $(addprefix ../../frameworks/storage/bin/,weed rclone) .deps/tools/bin
+
+download-cloud: download-storage
+	@$(call ENVIRONMENTS,cloud)
 
 download-web-ui: $(PAGE)
 	@$(NEED); need "$${CHROMIUM:-chromium}" 'apt-get install chromium, or name the browser in CHROMIUM'

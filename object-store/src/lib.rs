@@ -41,6 +41,7 @@ pub use checkpoint::steps::CheckpointPosition;
 pub use error::{StoreError, StoreErrorKind};
 pub use listing::ObjectListing;
 pub use runtime::CancellationToken;
+pub use s3::aws_client::AwsClient;
 pub use store::StoreClient;
 pub use streams::{ObjectReader, ObjectWriter};
 pub use transfer::FileTransfer;

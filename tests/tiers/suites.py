@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CHANGE_WINDOW_S = 3 * 3600
 TIME_BUDGET_S = 45 * 60
 #: What each suite adds to a run of CI, in multiples of a first `make test`. That of `system` includes the lints.
-RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "storage": 0.4, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
+RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "storage": 0.4, "cloud": 0.15, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
 
 
 def module(name: str) -> str:
@@ -80,6 +80,11 @@ SUITES = (
         ),
     ),
     Suite("kubernetes", system_module("kubernetes"), ("deploy/helm/", "kube/", "tests/kubernetes/")),
+    Suite(
+        "cloud",
+        f"({module('moto')} | (binary(=system) & {module('cloud')}))",
+        ("ec2/", "node-agent/src/join.rs", "scheduler/replica/src/pools", "tests/kit/"),
+    ),
     Suite(
         "storage",
         f"({module('seaweed')} | (binary(=system) & {module('object_store')}))",

@@ -66,7 +66,7 @@ fn aws_url(bucket: &str, region: &str) -> String {
 }
 
 /// The error does not repeat the endpoint, which may hold credentials.
-fn custom_url(credentials: &StoreCredentials) -> Result<String> {
+pub(super) fn custom_url(credentials: &StoreCredentials) -> Result<String> {
     let invalid = || {
         StoreError::new(
             StoreErrorKind::Misconfigured,

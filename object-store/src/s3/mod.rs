@@ -1,5 +1,6 @@
 //! A store in an S3 bucket.
 
+pub(crate) mod aws_client;
 mod certificates;
 mod checksums;
 mod endpoint;

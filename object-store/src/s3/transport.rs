@@ -139,7 +139,7 @@ impl HttpTransport {
         Ok(Response::from_parts(head, data.into()))
     }
 
-    async fn exchange_until_stalled(
+    pub(super) async fn exchange_until_stalled(
         &self,
         request: HttpRequest,
         timeout: Duration,

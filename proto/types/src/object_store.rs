@@ -1,6 +1,7 @@
 //! Locations in object stores, and the credentials with which daemons reach them.
 
 mod access;
+mod credentials_file;
 pub mod dataset;
 mod url;
 

@@ -7,7 +7,7 @@ use berth_config::ConfigSection;
 use berth_replica::object_store::SiteStore;
 use berth_types::admission::ANY_USER;
 use berth_types::object_store::setting;
-use berth_types::{SecretValue, StoreAccess, StoreCredentials, StoreUrl, TaskSecret};
+use berth_types::{StoreAccess, StoreCredentials, StoreUrl};
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// In `allowed_endpoints`, stands for a store that names no endpoint.
@@ -162,23 +162,12 @@ impl StoreConnection {
             ..StoreAccess::site("")
         };
         if let Some(path) = &self.credentials_file {
-            access.settings = parse_credentials(&self.read_file("credentials_file", path)?);
-            if !access
-                .credentials()
-                .is_ok_and(|keys| !keys.access_key_id.is_empty())
-            {
-                let hint = "write aws_access_key_id and aws_secret_access_key, under [default] or no profile";
-                return Err(format!(
-                    "`{}.credentials_file` lacks a key: {hint}",
-                    self.table
-                ));
-            }
+            access
+                .set_keys_from_file(&self.read_file("credentials_file", path)?)
+                .map_err(|problem| format!("`{}.credentials_file` {problem}", self.table))?;
         }
         if let Some(path) = &self.ca_file {
-            access.settings.push(plain_setting(
-                setting::CA_BUNDLE,
-                &self.read_file("ca_file", path)?,
-            ));
+            access.set_plain(setting::CA_BUNDLE, &self.read_file("ca_file", path)?);
         }
         Ok(access)
     }
@@ -187,56 +176,4 @@ impl StoreConnection {
         std::fs::read_to_string(path)
             .map_err(|error| format!("`{}.{key}` cannot be read: {error}", self.table))
     }
-}
-
-fn plain_setting(name: &str, value: &str) -> TaskSecret {
-    TaskSecret {
-        name: name.to_owned(),
-        value: Ok(SecretValue(value.as_bytes().to_vec())),
-    }
-}
-
-/// Reads the default profile of AWS's credentials file, or lines of `KEY=value` as in a shell.
-fn parse_credentials(text: &str) -> Vec<TaskSecret> {
-    let known = [
-        setting::ACCESS_KEY_ID,
-        setting::SECRET_ACCESS_KEY,
-        setting::SESSION_TOKEN,
-    ];
-    let mut settings: Vec<TaskSecret> = Vec::new();
-    let mut is_default_profile = true;
-    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
-        if line.starts_with('[') {
-            is_default_profile = line.starts_with("[default]");
-        } else if is_default_profile && let Some((name, value)) = line.split_once(['=', ':']) {
-            let name = name
-                .trim_start_matches("export ")
-                .trim()
-                .to_ascii_uppercase();
-            if known.contains(&name.as_str()) {
-                // As in a shell, the last one counts.
-                settings.retain(|earlier| earlier.name != name);
-                settings.push(plain_setting(&name, assigned_value(value)));
-            }
-        }
-    }
-    settings
-}
-
-/// A value without its quotes, and without a comment after it.
-fn assigned_value(text: &str) -> &str {
-    let mut value = text.trim();
-    for quote in ['"', '\''] {
-        if let Some(rest) = value.strip_prefix(quote)
-            && let Some((inner, _)) = rest.split_once(quote)
-        {
-            return inner;
-        }
-    }
-    for comment in [" #", "\t#", " ;", "\t;"] {
-        if let Some((before, _)) = value.split_once(comment) {
-            value = before;
-        }
-    }
-    value.trim_end()
 }

@@ -208,7 +208,7 @@ fn read_line(reader: &mut dyn BufRead) -> io::Result<String> {
 }
 
 /// Reads a message's head, and changes it to end the connection after one plain exchange.
-fn read_head(reader: &mut dyn BufRead) -> io::Result<String> {
+pub(crate) fn read_head(reader: &mut dyn BufRead) -> io::Result<String> {
     let mut head = String::new();
     loop {
         let line = read_line(reader)?;

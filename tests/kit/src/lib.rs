@@ -1,11 +1,13 @@
 //! Test helpers shared by all crates.
 //!
-//! Owns polling ([`wait`]), the seed count of randomised tests ([`seed_count`]), an S3 server ([`seaweed`]) and a proxy
-//! that injects faults ([`fault_proxy`]). Must not depend on other Berth crates.
+//! Owns polling ([`wait`]), the seed count of randomised tests ([`seed_count`]), an S3 server ([`seaweed`]), a proxy
+//! that injects faults ([`fault_proxy`]), and EC2 ([`moto`], [`metadata`]). Must not depend on other Berth crates.
 //!
 //! Start reading at [`wait::until`].
 
 pub mod fault_proxy;
+pub mod metadata;
+pub mod moto;
 pub mod seaweed;
 pub mod wait;
 
