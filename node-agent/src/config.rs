@@ -3,6 +3,7 @@
 //!
 //! `deploy/debian/agent.toml` shows every key with its default.
 
+mod cloud;
 mod copies;
 mod disk;
 mod health;
@@ -30,6 +31,7 @@ pub use store::CacheConfig;
 pub use telemetry::TelemetryConfig;
 pub(crate) use telemetry::join_host_port;
 
+pub const DEFAULT_CONFIG: &str = "/etc/berth/agent.toml";
 /// Limit per node: GPU indices are `u16`, and every cluster snapshot lists the GPUs.
 const MAX_GPUS: usize = 1_024;
 /// Upper bound for the `cpus` key.
@@ -96,6 +98,8 @@ pub struct DaemonConfig {
     /// Maps a job's user to a local account.
     pub account_rules: AccountRules,
     pub store: CacheConfig,
+    /// The metadata service that announces interruptions of this spot instance.
+    pub metadata_endpoint: Option<String>,
 }
 
 /// Properties of the host, used for keys that the file omits.
@@ -198,6 +202,7 @@ fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfi
         hooks: host::read_hooks(root),
         health: health::read(root),
         disk: disk::read(root),
+        metadata_endpoint: cloud::read_metadata_endpoint(root),
     };
 
     if config.heartbeat < MIN_HEARTBEAT {

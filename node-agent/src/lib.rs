@@ -41,6 +41,7 @@ pub mod gpu;
 mod health;
 mod impersonate;
 pub mod inherited;
+pub mod join;
 pub mod keeper;
 mod launch;
 pub mod layout;

@@ -5,17 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use berth_agent::config::{DaemonConfig, HostDefaults};
+use berth_agent::config::{DEFAULT_CONFIG, DaemonConfig, HostDefaults};
 use berth_agent::gpu::location::DriverLocation;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::CgroupMode;
 use berth_agent::keeper::stop::{self, KeeperStopOutcome};
 use berth_agent::keeper::{guard, server};
-use berth_agent::{doctor, exec_setup, shutdown, step};
+use berth_agent::{doctor, exec_setup, join, shutdown, step};
 use clap::{Parser, Subcommand, ValueEnum};
 use tracing_subscriber::EnvFilter;
 
-const DEFAULT_CONFIG: &str = "/etc/berth/agent.toml";
 const DEFAULT_DATA_DIR: &str = "/var/lib/berth-agent";
 const EXIT_INVALID_CONFIG: u8 = 2;
 /// The shell's exit code for a program that cannot be executed.
@@ -70,6 +69,8 @@ enum Command {
         #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
         grace: Duration,
     },
+    /// Get a new pool node its certificate and configure it; reads `NAME TOKEN` from standard input.
+    Join(join::JoinOptions),
     /// Have the node's jobs save and leave; run by berth-agent-shutdown.service.
     Shutdown {
         /// The agent's configuration file.
@@ -181,6 +182,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             std::io::stdout(),
             &exec_setup::start_cost::measure(&account)?,
         )?,
+        Some(Command::Join(options)) => join::run(&options)?,
         Some(Command::Shutdown {
             config,
             timeout,

@@ -124,6 +124,8 @@ pub struct AgentCore {
     pub(crate) wall_ahead_ms: i64,
     /// When the machine began to shut down.
     pub(crate) shutdown_ms: Option<u64>,
+    /// The cloud has given notice that it will reclaim the machine.
+    pub(crate) is_interrupted: bool,
     /// A leader has ordered a reboot.
     pub(crate) is_rebooting: bool,
     last_step_ms: u64,
@@ -165,6 +167,7 @@ impl AgentCore {
             inventory_due: false,
             wall_ahead_ms: 0,
             shutdown_ms: None,
+            is_interrupted: false,
             is_rebooting: false,
             last_step_ms: now_ms,
             last_report_ms: now_ms,
@@ -222,9 +225,7 @@ impl AgentCore {
             } => self.on_checkpoint_verified(job, epoch, step, result, effects),
             AgentInput::ShardVerified(verdict) => self.on_shard_verified(now_ms, verdict, effects),
             AgentInput::UploadEnded { id, failure } => self.on_upload_ended(id, failure),
-            AgentInput::HookEnded { run, result } => {
-                self.on_hook_ended(now_ms, run, result, effects)
-            }
+            AgentInput::HookEnded { run, result } => self.on_hook_end(now_ms, run, result, effects),
             AgentInput::PrologLacksAccount { run, reason } => {
                 self.on_no_account(now_ms, &run, reason, effects)
             }
@@ -237,6 +238,7 @@ impl AgentCore {
             AgentInput::Fabric(result) => self.on_node_health(Fabric, result),
             AgentInput::PortsDown(ports) => self.update_host_report(|host| host.ports_down = ports),
             AgentInput::Shutdown(shuts_down) => self.on_shutdown(now_ms, shuts_down),
+            AgentInput::Interruption { left_ms } => self.on_interruption(now_ms, left_ms, effects),
             AgentInput::RebootFailed(reason) => self.on_reboot_failed(&reason),
             AgentInput::DriverChecked { check, fault } => {
                 self.on_driver_checked(check, fault, effects)

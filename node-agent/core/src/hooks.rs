@@ -214,7 +214,7 @@ impl AgentCore {
         effects.push(AgentEffect::RunHook(run));
     }
 
-    pub(crate) fn on_hook_ended(
+    pub(crate) fn on_hook_end(
         &mut self,
         now_ms: u64,
         run: HookRun,

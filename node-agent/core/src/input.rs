@@ -106,6 +106,8 @@ pub enum AgentInput {
     PortsDown(String),
     /// Whether the machine is shutting down.
     Shutdown(bool),
+    /// The time until the cloud reclaims the machine, if it has given notice. Repeated every few seconds.
+    Interruption { left_ms: Option<u64> },
     /// The program of [`AgentEffect::Reboot`](crate::AgentEffect::Reboot) has failed, for this reason.
     RebootFailed(String),
     /// A new process has tried the GPUs' driver.

@@ -21,9 +21,14 @@ const EVICTION_WAIT_MS: u64 = 630_000;
 const CHECKPOINT_TIMEOUT_MS: u64 = 30_000;
 /// Time after the checkpoint deadline within which a leader normally stops the task.
 const STOP_SLACK_MS: u64 = 5_000;
+/// Tasks are stopped this long before the cloud reclaims the machine, whatever time they were promised.
+const RECLAIM_STOP_MS: u64 = 30_000;
+/// They are killed this long before, since only the logs of ended tasks are saved.
+const RECLAIM_KILL_MS: u64 = 20_000;
 
 impl AgentCore {
     pub(crate) fn on_shutdown(&mut self, now_ms: u64, shuts_down: bool) {
+        let shuts_down = shuts_down || self.is_interrupted;
         if self.shutdown_ms.is_some() != shuts_down {
             self.shutdown_ms = shuts_down.then_some(now_ms);
             let verdict = if shuts_down {
@@ -32,6 +37,27 @@ impl AgentCore {
                 Ok(())
             };
             self.on_node_health(HealthSource::Shutdown, verdict);
+        }
+    }
+
+    /// An interruption is a shutdown with a deadline.
+    pub(crate) fn on_interruption(
+        &mut self,
+        now_ms: u64,
+        left_ms: Option<u64>,
+        effects: &mut Vec<AgentEffect>,
+    ) {
+        self.is_interrupted = left_ms.is_some();
+        let Some(left_ms) = left_ms else {
+            return;
+        };
+        self.on_shutdown(now_ms, true);
+        if left_ms <= RECLAIM_STOP_MS {
+            let grace_ms = left_ms.saturating_sub(RECLAIM_KILL_MS);
+            let keys: Vec<TaskKey> = self.tasks.keys().copied().collect();
+            for key in keys {
+                self.stop_task(now_ms, key, shutdown_stop(now_ms, grace_ms), effects);
+            }
         }
     }
 
@@ -80,13 +106,7 @@ impl AgentCore {
             }
         }
         for (key, grace_ms) in due {
-            let stop = StopRequest {
-                kill_at_ms: now_ms.saturating_add(grace_ms),
-                reason: format!("stopped by its node: {SHUTTING_DOWN}"),
-                by_node: true,
-                requested_ms: now_ms,
-            };
-            self.stop_task(now_ms, key, stop, effects);
+            self.stop_task(now_ms, key, shutdown_stop(now_ms, grace_ms), effects);
         }
     }
 
@@ -112,5 +132,14 @@ impl AgentCore {
             let verdict = Err(format!("cannot reboot: {reason}"));
             self.on_node_health(HealthSource::Reboot, verdict);
         }
+    }
+}
+
+fn shutdown_stop(now_ms: u64, grace_ms: u64) -> StopRequest {
+    StopRequest {
+        kill_at_ms: now_ms.saturating_add(grace_ms),
+        reason: format!("stopped by its node: {SHUTTING_DOWN}"),
+        by_node: true,
+        requested_ms: now_ms,
     }
 }

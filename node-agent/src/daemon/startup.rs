@@ -18,7 +18,7 @@ use crate::config::DaemonConfig;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::EventSender;
 use crate::daemon::event_loop::{EventLoop, SteadyClock};
-use crate::health::{host_load, infiniband};
+use crate::health::{host_load, infiniband, interruption};
 use crate::keeper::client::{KeeperClient, KeeperClientError};
 use crate::keeper::confinement::is_service;
 use crate::launch::accounts::AccountResolver;
@@ -81,6 +81,7 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     let tls_dir = config.tls_dir.clone();
     let sysfs = config.sysfs.clone();
     infiniband::watch(sysfs.clone(), sender.clone()).map_err(io_error("start a thread"))?;
+    interruption::watch(&config, sender.clone());
     let preparer = build_preparer(&config, layout, accounts, tls.clone(), &program, &sender)?;
     let acceptor = preparer.copies.acceptor().clone();
     let clock = SteadyClock::start();

@@ -5,3 +5,4 @@ pub(crate) mod disk_space;
 pub(crate) mod hooks;
 pub(crate) mod host_load;
 pub(crate) mod infiniband;
+pub(crate) mod interruption;

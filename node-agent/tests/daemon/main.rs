@@ -5,6 +5,7 @@
 
 mod adoption;
 mod checkpoints;
+mod cloud;
 mod gpus;
 mod guard;
 mod harness;
