@@ -20,6 +20,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-agent-core", "node-agent/core"),
     ("berth-policy", "policy"),
     ("berth-placement", "policy/placement"),
+    ("berth-rental", "policy/rental"),
     ("berth-scaling", "policy/scaling"),
     ("berth-rl", "simulations/rl"),
     ("berth-baselines", "policy/baselines"),
@@ -84,6 +85,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "berth-world",
         ],
     ),
+    ("berth-rental", &[]),
     ("berth-scaling", &["berth-types"]),
     ("berth-routing", &["berth-types"]),
     (
@@ -268,6 +270,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "berth-api",
             "berth-baselines",
+            "berth-rental",
             "berth-scaling",
             "berth-serving",
             "berth-world",
