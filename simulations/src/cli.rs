@@ -14,6 +14,7 @@ use crate::policy_server::PolicyServerOptions;
 use crate::reproduce::command::ReproduceOptions;
 use crate::scale::ScaleOptions;
 use crate::serve::ServeOptions;
+use crate::spot::SpotOptions;
 use crate::stragglers::StragglerOptions;
 use crate::whatif::WhatIfOptions;
 
@@ -55,6 +56,8 @@ pub enum Command {
     Scale(ScaleOptions),
     /// Replay single LLM requests through the gateway's routing and the autoscaler.
     Serve(ServeOptions),
+    /// Compare Berth's use of spot instances with rules, on availability series.
+    Spot(SpotOptions),
     /// Print statistics of a workload trace.
     Describe(DescribeOptions),
     /// Generate a synthetic workload that resembles a published trace.

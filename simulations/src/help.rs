@@ -23,6 +23,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "gains --trace jobs.csv --cluster sia-hom64-t4 --report gains.md",
             "scale requests.csv --replicas 8 --start 2m",
             "serve prompts.csv --replicas 1-8 --within 2s",
+            "spot zone-a.json zone-b.json --work 48h --slack 12h --restart 20m",
         ],
     ),
     (

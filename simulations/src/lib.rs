@@ -26,6 +26,7 @@ pub mod reproduce;
 pub mod runner;
 pub mod scale;
 pub mod serve;
+pub mod spot;
 pub mod statistics;
 pub mod stragglers;
 mod synthetic;

@@ -25,7 +25,7 @@ pub fn median(mut values: Vec<f64>) -> Option<f64> {
 }
 
 /// A mean with its 95 % confidence interval.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 pub struct MeanEstimate {
     pub mean: f64,
     /// Half the width of the interval; `None` with fewer than two values.

@@ -8,6 +8,7 @@ mod loaders;
 mod openb;
 mod queues;
 mod sia;
+mod spot;
 
 use std::path::PathBuf;
 
