@@ -51,6 +51,8 @@ pub struct LaunchRequest {
     pub count: u32,
     /// The job that needs them.
     pub job: Option<JobId>,
+    /// True if the launch only tests for spot capacity, so that its nodes are given back as soon as they are granted.
+    pub probe: bool,
 }
 
 /// Why a job waits for a pool's nodes.

@@ -31,6 +31,7 @@ fn refused_launch_leaves_the_plan_with_its_nodes() {
             offering: pool.offerings[0].id.clone(),
             count: 2,
             job: Some(cluster.submit(lab::job(1, 1_000)).unwrap()),
+            probe: false,
         };
         cluster.pools.push(pool);
         let plan = cluster.plan(&Proposal {
