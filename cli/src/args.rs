@@ -9,6 +9,7 @@ mod local;
 mod pmix;
 mod policy;
 mod queue;
+mod rental;
 mod reservation;
 mod restore;
 mod sbatch;
@@ -371,6 +372,8 @@ pub(crate) struct SubmitArgs {
     pub(crate) set: Vec<String>,
     #[command(flatten)]
     pub(crate) accounting: site::AccountingArgs,
+    #[command(flatten)]
+    pub(crate) rental: rental::RentalArgs,
     /// Wait until the job finishes and return its exit code; for a service, wait until it is ready
     #[arg(long)]
     pub(crate) wait: bool,
@@ -417,6 +420,8 @@ pub(crate) struct RunArgs {
     pub(crate) queue: Option<String>,
     #[command(flatten)]
     pub(crate) accounting: site::AccountingArgs,
+    #[command(flatten)]
+    pub(crate) rental: rental::RentalArgs,
     /// Start the program with a launcher, such as torchrun or ray: `berth launchers` lists them
     #[arg(long, value_name = "NAME", conflicts_with_all = ["job", "pty"])]
     pub(crate) launcher: Option<String>,

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use berth_types::inheritance::CheckpointInheritance;
 use berth_types::{
@@ -91,6 +92,7 @@ pub async fn resubmit(
         })
     });
     set_requeue_variable(&mut spec, job, fresh);
+    renew_past_deadline(&mut spec, job);
 
     // The original's begin time and workflow do not carry over.
     spec.starts.held = held;
@@ -103,6 +105,16 @@ pub async fn resubmit(
         origin.terminal = None;
     }
     Ok((submit_as_owner(client, job.id, &spec).await?, spec))
+}
+
+/// A deadline that has passed would force the rerun onto on-demand nodes, so it gets as long as `ended` had.
+fn renew_past_deadline(spec: &mut JobSpec, ended: &JobView) {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    if (1..=now_ms).contains(&spec.finish_by_ms) {
+        let allowed_ms = spec.finish_by_ms.saturating_sub(ended.submitted_ms);
+        spec.finish_by_ms = now_ms.saturating_add(allowed_ms);
+    }
 }
 
 /// Returns what a rerun of `ended` waits for in place of its `original` dependencies.

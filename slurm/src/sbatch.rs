@@ -245,7 +245,11 @@ fn base_spec(
     let has_restarts = document.has("/restart/max_restarts");
     let has_grace = document.has("/grace");
     // These make the lines a complete job file. The script and its `#SBATCH` options replace them later.
-    let placeholders = ["command=true".to_owned(), "gpus=1".to_owned()];
+    let mut placeholders = vec!["command=true".to_owned(), "gpus=1".to_owned()];
+    let needs_time_option = document.has("/deadline") && !document.has("/time_limit");
+    if needs_time_option {
+        placeholders.push("time_limit=24h".to_owned());
+    }
     let name_and_key = ("script".to_owned(), None);
     let mut workflow = read_document(
         document,
@@ -259,6 +263,9 @@ fn base_spec(
     // Keys that were not set get the defaults of a Slurm job, not those of a job file.
     if !has_restarts {
         spec.restart.max_restarts = defaults.restart.max_restarts;
+    }
+    if needs_time_option {
+        spec.time_limit_ms = defaults.time_limit_ms;
     }
     if !has_grace {
         spec.grace_ms = defaults.grace_ms;

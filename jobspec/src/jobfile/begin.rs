@@ -1,4 +1,4 @@
-//! `begin`: the earliest start of a job.
+//! `begin` and `deadline`: the earliest start of a job, and when it should have ended.
 
 use std::time::Duration;
 
@@ -18,25 +18,42 @@ pub(super) fn read_begin(
     submitter: &SubmitterContext<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> u64 {
-    let Some(text) = table.string("begin", errors) else {
-        return 0;
-    };
-    match parse_start_time(text.trim(), submitter) {
-        Ok(time) => u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+    read_time_ms(table, "begin", submitter, errors).unwrap_or(0)
+}
+
+/// Returns milliseconds since the Unix epoch, or 0 for none. A past time is valid, since a submission may be repeated.
+pub(super) fn read_deadline(
+    table: &KeyReader<'_>,
+    submitter: &SubmitterContext<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> u64 {
+    let time_ms = read_time_ms(table, "deadline", submitter, errors);
+    if time_ms == Some(0) {
+        errors.push(table.error("deadline", "leaves no time", FORMAT_HINT));
+    }
+    time_ms.unwrap_or(0)
+}
+
+fn read_time_ms(
+    table: &KeyReader<'_>,
+    key: &str,
+    submitter: &SubmitterContext<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<u64> {
+    let text = table.string(key, errors)?;
+    match parse_time(text.trim(), submitter) {
+        Ok(time) => Some(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
         Err(TimestampError { message, hint }) => {
             let message = format!("`{}` {message}", truncate(text.trim()).escape_debug());
-            errors.push(ValidationError::new(table.path("begin"), message, hint));
-            0
+            errors.push(ValidationError::new(table.path(key), message, hint));
+            None
         }
     }
 }
 
 /// Parses a delay from now, or an absolute time, into the time since the Unix epoch; zero for a plain `now`. A time of
 /// day that has already passed means tomorrow.
-fn parse_start_time(
-    text: &str,
-    submitter: &SubmitterContext<'_>,
-) -> Result<Duration, TimestampError> {
+fn parse_time(text: &str, submitter: &SubmitterContext<'_>) -> Result<Duration, TimestampError> {
     let now = submitter.now;
     let delay = match text.strip_prefix("now").map(str::trim_start) {
         Some("") => return Ok(Duration::ZERO),
@@ -64,4 +81,36 @@ fn parse_offset_ms(text: &str) -> Option<u64> {
         return units::duration_ms(&format!("{delay}s")).ok();
     }
     units::duration_ms(delay).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::jobfile::tests::read_with;
+    use crate::timestamp::rfc3339;
+
+    #[test]
+    fn deadline_is_a_duration_or_a_time() {
+        // The submitter's clock says 2026-12-24 12:00.
+        for value in ["'36h'", "'2026-12-26 00:00'", "2026-12-26T01:00:00+01:00"] {
+            let spec = read_with(&format!("time_limit = '1h'\ndeadline = {value}")).unwrap();
+            assert_eq!(rfc3339(spec.finish_by_ms), "2026-12-26T00:00:00.000Z");
+        }
+    }
+
+    #[test]
+    fn bad_deadlines_name_the_key() {
+        for (keys, expected) in [
+            ("deadline = '2h'", "needs a time limit"),
+            ("deadline = 'soon'", "`soon` is not a time"),
+            ("deadline = 'now'", "leaves no time"),
+            ("deadline = '2h'\nkind = 'service'", "a service"),
+        ] {
+            let errors = read_with(keys).unwrap_err();
+            assert!(
+                errors[0].starts_with(&format!("deadline: {expected}")),
+                "{errors:?}"
+            );
+        }
+        assert!(read_with("spot = true\nkind = 'service'").unwrap().spot);
+    }
 }

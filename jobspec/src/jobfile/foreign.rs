@@ -51,6 +51,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("nice priorityClassName", "priority"),
     ("dependency dependencies depends_on", "after"),
     ("singleton", "one_at_a_time"),
+    ("use_spot", "spot"),
     ("suspend", "hold"),
     ("run entrypoint args script wrap setup", "command"),
     ("envs env_vars environment", "env"),

@@ -561,6 +561,18 @@ pub static JOB: &[KeySpec] = &[
         "The [maximum wall time](../jobs/checkpoints.md#time-limits) of one attempt",
     ),
     key(
+        "deadline",
+        ValueKind::String,
+        "none",
+        "When the job should have ended, as a duration or a [time](#values). It decides [what is rented](../jobs/spot.md), never ends the job, and needs `time_limit`",
+    ),
+    key(
+        "spot",
+        ValueKind::Bool,
+        "false",
+        "Allow [spot nodes](../jobs/spot.md), which the cloud may reclaim",
+    ),
+    key(
         "expected",
         ValueKind::Duration,
         "unknown",

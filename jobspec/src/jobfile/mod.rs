@@ -225,8 +225,8 @@ pub(crate) fn read_keys(
         batch: None,
         launcher: None,
         origin: None,
-        spot: false,
-        finish_by_ms: 0,
+        spot: table.boolean("spot", errors).unwrap_or(false),
+        finish_by_ms: begin::read_deadline(&table, submitter, errors),
     };
     spec.dashboard = legacy_dashboard_port(&spec).or(spec.dashboard);
     spec.migrate_legacy_labels();

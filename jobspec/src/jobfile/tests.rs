@@ -365,7 +365,7 @@ fn sample_value(key: &KeySpec) -> Value {
     match key.kind {
         ValueKind::String => match key.name {
             "array" => "0-3%2",
-            "begin" => "2h",
+            "begin" | "deadline" => "2h",
             "signal" => "USR1@30s",
             "launcher" => "torchrun",
             "image" => "docker://python",

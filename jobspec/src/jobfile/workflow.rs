@@ -153,7 +153,7 @@ fn merge_shared_keys(
         match (merged.get_mut(name), value) {
             // `begin` may be a TOML date, which is represented as an object but is a single value.
             (Some(Value::Object(table)), Value::Object(overrides))
-                if !overrides.is_empty() && name != "begin" =>
+                if !overrides.is_empty() && name != "begin" && name != "deadline" =>
             {
                 table.extend(overrides.clone());
             }

@@ -71,6 +71,8 @@ pub fn spec_value(spec: &JobSpec) -> Value {
     value["preemptible"] = spec.preemptible.into();
     value["after_one_of"] = spec.starts.one_of.into();
     value["after_delay_seconds"] = json!(seconds(spec.starts.delay_ms));
+    value["spot"] = spec.spot.into();
+    value["deadline_at"] = spec.effective_deadline_ms().map(rfc3339).into();
     value
 }
 

@@ -114,8 +114,12 @@ fn read_launcher_job(
     let (baseline, _) = read_keys(&json!({}), &submitter, &mut errors);
     // These keys need the names of other jobs and the submitter's clock, neither of which is available here.
     let is_set = |key: &&str| file.job.contains_key(*key);
-    if let Some(key) = ["after", "begin"].into_iter().find(is_set) {
-        let hint = "set it in `starts`";
+    if let Some(key) = ["after", "begin", "deadline"].into_iter().find(is_set) {
+        let hint = if key == "deadline" {
+            "set `finish_by_ms`"
+        } else {
+            "set it in `starts`"
+        };
         errors.push(ValidationError::new(key, "needs a job file", hint));
     }
     if !errors.is_empty() {
@@ -136,7 +140,7 @@ fn apply_defaults(
     fill_defaults!(spec, from_launcher, baseline, default;
         queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation,
         array, ends_with, setup, dashboard, share_gpus, service, notify, borrow, preemptible,
-        gradient_compression, accounting,
+        gradient_compression, accounting, spot,
         checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms,
         checkpoint.copies, checkpoint.watch, checkpoint.resume, checkpoint.from,
         restart.standby, restart.requeue, restart.max_restarts, restart.backoff_ms,

@@ -105,6 +105,24 @@ fn merge_name(
     Ok(())
 }
 
+/// Spot needs the consent of every pod, and the earliest deadline counts.
+fn apply_rental_annotations(spec: &mut JobSpec, pods: &[(Arc<Pod>, PodRequest)]) {
+    let requests = || pods.iter().map(|(pod, _)| &pod.request);
+    spec.spot = requests().all(|request| request.spot);
+    // A stand-in has no time of creation to count from.
+    let existing = pods.iter().filter(|(pod, _)| !pod.is_stand_in());
+    if let Some(deadline_ms) = existing
+        .filter_map(|(pod, _)| pod.request.finish_by_ms)
+        .min()
+    {
+        spec.finish_by_ms = deadline_ms;
+        spec.time_limit_ms = requests()
+            .map(|request| request.time_limit_ms)
+            .max()
+            .unwrap_or(0);
+    }
+}
+
 impl Bridge {
     /// Queues one job for `pods`, or defers them to the next decision if they must wait for a previous pod. `workload`
     /// is the encoded gang key, or empty if no later pod may take over the job's placements.
@@ -145,7 +163,7 @@ impl Bridge {
             ..JobPods::default()
         };
         let PodAccounting { queue, team, qos } = accounting;
-        let spec = JobSpec {
+        let mut spec = JobSpec {
             name: format!("{:.MAX_NAME_LEN$}", id.name),
             queue: queue.unwrap_or_else(|| id.namespace.clone()),
             accounting: (team.is_some() || qos.is_some()).then(|| {
@@ -161,6 +179,7 @@ impl Bridge {
             grace_ms: grace_ms.unwrap_or(0).min(MAX_GRACE_MS),
             ..pod_set.into_job()
         };
+        apply_rental_annotations(&mut spec, pods);
         self.submissions.push((created_ms.unwrap_or(0), spec));
         Ok(())
     }

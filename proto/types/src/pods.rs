@@ -481,6 +481,8 @@ impl JobPods {
             groups: spec.groups.clone(),
             time_limit_ms: spec.time_limit_ms,
             expected_ms: spec.expected_ms,
+            spot: spec.spot,
+            finish_by_ms: spec.finish_by_ms,
             grace_ms: spec.grace_ms,
             accounting: spec.accounting.clone(),
             requested: spec.requested.clone(),

@@ -239,6 +239,8 @@ pub fn spec_hash(spec: &JobSpec) -> u128 {
         .without_payload()
         .or_else(|| spec.without_files_digest());
     let spec = bare.as_ref().unwrap_or(spec);
+    let undated = without_deadline_time(spec);
+    let spec = undated.as_ref().unwrap_or(spec);
     let legacy = spec.to_legacy_labels();
     let legacy = legacy.as_ref().unwrap_or(spec);
     // Begin with the encoding of 0.1.0, and append a newer one only if the spec has fields that 0.1.0 lacked.
@@ -261,9 +263,20 @@ pub fn workflow_hash(workflow: &WorkflowSpec) -> u128 {
         if let Some(spec) = job.spec.without_files_digest() {
             job.spec = Arc::new(spec);
         }
+        if let Some(spec) = without_deadline_time(&job.spec) {
+            job.spec = Arc::new(spec);
+        }
     }
     let bytes = berth_codec::extend_for_hash(&workflow, FIELDS_SINCE_0_5, Vec::new());
     short_hash(&bytes)
+}
+
+/// A relative deadline gives a later time on each try, so only its presence is hashed.
+fn without_deadline_time(spec: &JobSpec) -> Option<JobSpec> {
+    (spec.finish_by_ms > 0).then(|| JobSpec {
+        finish_by_ms: 1,
+        ..spec.clone()
+    })
 }
 
 /// The first 16 bytes of the SHA-256.

@@ -7,6 +7,7 @@ import os
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, Union
 
@@ -112,11 +113,15 @@ def _with_whole_upload(job: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Paths, ranges, NumPy's arrays and numbers, and other mappings, as JSON has them."""
+    """Paths, times, ranges, NumPy's arrays and numbers, and other mappings, as JSON has them."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, Mapping):
         return dict(value)
+    if isinstance(value, datetime):
+        return value.astimezone().isoformat(timespec="seconds")
+    if isinstance(value, timedelta):
+        return f"{value // timedelta(milliseconds=1)}ms"
     if isinstance(value, range):
         return list(value)
     if hasattr(value, "tolist"):

@@ -190,6 +190,11 @@ fn overview_text(job: &JobView, now_ms: u64) -> String {
         ("ended", or_empty(job.ended_ms.map(rfc3339))),
         ("time", time_text(job, now_ms)),
         ("limit", or_empty(limit)),
+        (
+            "deadline",
+            or_empty(spec.effective_deadline_ms().map(rfc3339)),
+        ),
+        ("spot", or_empty(spec.spot.then_some("allowed"))),
         ("restarts", restarts_text(job)),
         ("progress", or_empty(progress)),
     ])

@@ -42,6 +42,18 @@ pub(super) fn print_value_notes(workflow: &WorkflowSpec) {
     print_first(workflow, unsplit_parameter_note);
     print_first(workflow, unexpanded_variable_note);
     print_first(workflow, past_begin_note);
+    print_first(workflow, tight_deadline_note);
+}
+
+fn tight_deadline_note(spec: &JobSpec) -> Option<String> {
+    let start_ms = spec.starts.begin_ms.max(now_ms());
+    if spec.finish_by_ms == 0 || start_ms.saturating_add(spec.time_limit_ms) <= spec.finish_by_ms {
+        return None;
+    }
+    let deadline = rfc3339(spec.finish_by_ms);
+    Some(format!(
+        "note: `deadline` is {deadline}, which leaves less than `time_limit`, so the job may end late and gets no spot nodes"
+    ))
 }
 
 fn past_begin_note(spec: &JobSpec) -> Option<String> {

@@ -172,6 +172,8 @@ fn check_flags(args: &RunArgs) -> Result<(), CliError> {
         ("launcher", args.launcher.is_some()),
         ("image", args.image.is_some()),
         ("upload", args.upload.is_some()),
+        ("spot", args.rental.spot),
+        ("deadline", args.rental.deadline.is_some()),
         ("set", !args.set.is_empty()),
     ];
     let Some((flag, _)) = given.iter().find(|(_, is_given)| *is_given) else {

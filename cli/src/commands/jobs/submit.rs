@@ -37,7 +37,7 @@ const DUPLICATE_SUFFIX: &str = " before, under the same key";
 
 /// `berth submit FILE`.
 pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliResult {
-    let mut workflow = read_workflow(&args.file, &args.set, args.key)?;
+    let mut workflow = read_workflow(&args.file, &args.rental.overrides(&args.set), args.key)?;
     for spec in specs_mut(&mut workflow) {
         args.accounting.apply(spec);
     }
@@ -258,7 +258,7 @@ pub(crate) async fn spec_from_command(
     let directory = current_dir()?;
     let mut workflow = read_document(
         keys_from_flags(&args).into(),
-        &args.set,
+        &args.rental.overrides(&args.set),
         COMMAND_LINE,
         (name.unwrap_or("run").to_owned(), None),
         directory.clone(),

@@ -55,7 +55,7 @@ objects! {
 
     Pod { metadata: Metadata, spec: PodSpec, status: PodStatus }
     PodSpec {
-        node_name: String, priority: i32, preemption_policy: String, termination_grace_period_seconds: i64,
+        node_name: String, priority: i32, preemption_policy: String, termination_grace_period_seconds: i64, active_deadline_seconds: i64,
         containers: Vec<Container>, init_containers: Vec<Container>, resources: Resources, overhead: Quantities, host_network: bool,
         node_selector: Labels, affinity: Affinity, tolerations: Vec<Taint>, topology_spread_constraints: Vec<PodTerm>,
         scheduling_gates: Vec<IgnoredAny>, volumes: Vec<PodVolume>, resource_claims: Vec<PodClaim>, workload_ref: Present,

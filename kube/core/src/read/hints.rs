@@ -18,7 +18,13 @@ pub(crate) const QOS_KEY: &str = "berth/qos";
 /// The label or annotation keys of [`PodAccounting`].
 pub(crate) const ACCOUNTING_KEYS: [&str; 3] = [QUEUE_KEY, TEAM_KEY, QOS_KEY];
 /// These keys have no effect as labels.
-const ANNOTATION_ONLY_KEYS: [&str; 3] = ["berth/gang", "berth/expected", "berth/within"];
+const ANNOTATION_ONLY_KEYS: [&str; 5] = [
+    "berth/gang",
+    "berth/expected",
+    "berth/within",
+    "berth/spot",
+    "berth/deadline",
+];
 pub(crate) const VOLCANO_QUEUE: &str = "scheduling.volcano.sh/queue-name";
 const FOREIGN_QUEUE_KEYS: [&str; 6] = [
     "kueue.x-k8s.io/queue-name",

@@ -17,6 +17,8 @@ use super::workload::{GangId, GangMember, result_source};
 use super::{NamespacedName, ObjectKind, api, parse_timestamp_ms};
 use crate::BridgeSettings;
 
+const DEADLINE_HINT: &str =
+    "give \"36h\" or \"2026-12-24T20:00:00Z\", and set the pod's activeDeadlineSeconds";
 pub(crate) const JOB_ANNOTATION: &str = "berth/job";
 pub(crate) const ATTEMPT_ANNOTATION: &str = "berth/attempt";
 pub(crate) const GPUS_ANNOTATION: &str = "berth/gpus";
@@ -127,6 +129,11 @@ pub(crate) struct SchedulingRequest {
     pub(crate) grace_ms: u64,
     /// The run time from `berth/expected`, or 0.
     pub(crate) expected_ms: u64,
+    pub(crate) spot: bool,
+    /// From `berth/deadline`, since the Unix epoch.
+    pub(crate) finish_by_ms: Option<u64>,
+    /// From `activeDeadlineSeconds`, or 0.
+    pub(crate) time_limit_ms: u64,
     /// From `berth/within`: the kind of domain that the whole gang must share.
     pub(crate) within: Option<TopologyScope>,
     pub(crate) is_gated: bool,
@@ -341,6 +348,7 @@ impl SchedulingRequest {
             priority: spec.priority,
             never_preempts: spec.preemption_policy == "Never",
             grace_ms: seconds_to_ms(spec.termination_grace_period_seconds),
+            time_limit_ms: seconds_to_ms(spec.active_deadline_seconds),
             is_gated: !spec.scheduling_gates.is_empty(),
             unsupported: unsupported_feature(pod),
             node_constraints: NodeConstraints::read(spec),
@@ -350,6 +358,15 @@ impl SchedulingRequest {
             gpu_containers: read_gpu_containers(spec, settings),
             ..Self::default()
         }
+    }
+
+    /// A duration counts from the pod's creation.
+    fn parse_deadline(&self, text: &str) -> Option<u64> {
+        let Ok(duration) = humantime::parse_duration(text) else {
+            return parse_timestamp_ms(&Some(text.to_owned()));
+        };
+        self.created_ms
+            .checked_add(u64::try_from(duration.as_millis()).ok()?)
     }
 
     /// Applies the `berth/` annotations, and returns the value of `berth/gang`.
@@ -377,6 +394,20 @@ impl SchedulingRequest {
                         "give a time with its unit, such as \"2h\"",
                     )
                 }
+                "berth/spot" => {
+                    self.spot = normalised == "true";
+                    (
+                        self.spot || normalised == "false",
+                        "give \"true\" or \"false\"",
+                    )
+                }
+                "berth/deadline" => {
+                    self.finish_by_ms = self.parse_deadline(value.trim());
+                    (
+                        self.finish_by_ms.is_some() && self.time_limit_ms > 0,
+                        DEADLINE_HINT,
+                    )
+                }
                 "berth/within" => {
                     self.within = TopologyScope::ALL
                         .into_iter()
@@ -389,7 +420,7 @@ impl SchedulingRequest {
                 }
                 _ => (
                     false,
-                    "Berth knows berth/gang, berth/expected, berth/within, berth/queue, berth/team and berth/qos",
+                    "Berth knows berth/gang, berth/expected, berth/within, berth/spot, berth/deadline, berth/queue, berth/team and berth/qos",
                 ),
             };
             if !is_valid {

@@ -218,6 +218,8 @@ fn unschedulable_pod_blocks_its_gang_with_a_reason() {
         (anti_affinity(json!({ "namespaceSelector": { "matchLabels": { "team": "a" } } })), "list the namespaces"),
         (json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), "data is not bound"),
         (json!({ "metadata": { "annotations": { "berth/expected": "2" } } }), "with its unit"),
+        (json!({ "metadata": { "annotations": { "berth/spot": "yes" } } }), "berth/spot is `yes`"),
+        (json!({ "metadata": { "annotations": { "berth/deadline": "2h" } } }), "activeDeadlineSeconds"),
         (json!({ "metadata": { "annotations": { "berth/qeue": "x" } } }), "Berth knows"),
         (json!({ "metadata": { "annotations": { "gpu-fraction": "0.5" } } }), "a whole GPU"),
         (pod_with_claim("nic"), "DeviceClass nic does not exist"),
@@ -232,6 +234,27 @@ fn unschedulable_pod_blocks_its_gang_with_a_reason() {
         let conditions = condition_text(&decision);
         assert_eq!(conditions.matches(expected).count(), 2, "both pods should give the reason: {conditions}");
         assert_eq!(decision.submissions, []);
+    }
+}
+
+#[test]
+fn gang_has_its_earliest_deadline_and_spot_only_if_all_pods_allow_it() {
+    let pod = |spot: &str, deadline: &str| {
+        json!({
+            "metadata": { "annotations": { "berth/spot": spot, "berth/deadline": deadline } },
+            "spec": { "activeDeadlineSeconds": 60 },
+        })
+    };
+    for spot in [false, true] {
+        let mut fixture = BridgeFixture::new();
+        fixture.put_gang(2, &["a"], pod("true", "100years"));
+        fixture.put_gang(2, &["b"], pod(&spot.to_string(), "2026-12-24T12:00:00Z"));
+        let decision = fixture.decide();
+        let spec = &decision.submissions[0];
+        assert_eq!(spec.spot, spot);
+        assert_eq!(spec.finish_by_ms, 1_798_113_600_000);
+        assert_eq!(spec.time_limit_ms, 60_000);
+        assert_eq!(spec.validate(), []);
     }
 }
 

@@ -1,6 +1,7 @@
 //! End-to-end tests of the CLI's human-readable and machine-readable output.
 
 mod compound_jobs;
+mod deadlines;
 mod habits;
 mod smoke;
 mod written;
