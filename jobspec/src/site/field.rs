@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::pool::{CapacityType, InstancePrices, SpendingLimit};
 use berth_types::queue::MAX_QUEUE_NODES;
 use berth_types::{
     CalendarPeriod, GpuBudget, GpuSharing, QueueState, ResourceAmounts, TrackedResource, hostlist,
 };
 use serde_json::{Value, json};
 
+use super::pools;
 use super::units::{
     self, HOUR_MS, MILLI, SettingError, invalid, parse_scaled, scaled_value, unknown,
 };
@@ -45,6 +47,16 @@ pub enum SettingRef<'a> {
     /// The weight for GPUs in general, and the weights by GPU model.
     Weights(&'a mut u32, &'a mut ResourceAmounts),
     Budget(&'a mut Option<GpuBudget>),
+    OptionalName(&'a mut Option<String>),
+    OptionalCount(&'a mut Option<u32>),
+    /// Thousandths of a CPU.
+    OptionalCpus(&'a mut Option<u32>),
+    OptionalMemory(&'a mut Option<u64>),
+    CapacityTypes(&'a mut Vec<CapacityType>),
+    /// Millionths.
+    Price(&'a mut Option<u64>),
+    Prices(&'a mut BTreeMap<String, InstancePrices>),
+    Spending(&'a mut Option<SpendingLimit>),
 }
 
 impl SettingRef<'_> {
@@ -105,6 +117,15 @@ impl SettingRef<'_> {
             }
             Self::Budget(budget) if is_unset => *budget = None,
             Self::Budget(budget) => *budget = Some(read_budget(value, *budget)?),
+            Self::OptionalName(name) => *name = Some(scalar(value)?.to_owned()),
+            Self::OptionalCount(number) => *number = Some(parse_count(text()?)?),
+            Self::OptionalCpus(millicpu) => *millicpu = Some(pools::parse_cpus(text()?)?),
+            Self::OptionalMemory(bytes) => *bytes = Some(units::parse_memory(text()?)?),
+            Self::CapacityTypes(types) => *types = pools::read_capacity_types(value)?,
+            Self::Price(micros) => *micros = Some(pools::parse_money(text()?)?),
+            Self::Prices(prices) => *prices = pools::read_prices(value)?,
+            Self::Spending(limit) if is_unset => *limit = None,
+            Self::Spending(limit) => *limit = Some(pools::read_limit(value)?),
         }
         Ok(())
     }
@@ -136,6 +157,16 @@ impl SettingRef<'_> {
                     .collect()
             }
             Self::Budget(budget) => budget.map_or(Value::Null, budget_value),
+            Self::OptionalName(name) => json!(name),
+            Self::OptionalCount(number) => json!(number),
+            Self::OptionalCpus(millicpu) => millicpu
+                .map(|amount| scaled_value(amount.into(), MILLI))
+                .into(),
+            Self::OptionalMemory(bytes) => bytes.map(units::memory_value).into(),
+            Self::CapacityTypes(types) => types.iter().map(|kind| kind.name()).collect(),
+            Self::Price(micros) => micros.map(pools::money_value).into(),
+            Self::Prices(prices) => pools::prices_value(prices),
+            Self::Spending(limit) => limit.map(pools::limit_value).into(),
         }
     }
 }
@@ -162,7 +193,7 @@ fn parse_integer(text: &str) -> Result<i32, SettingError> {
         .map_err(|_| invalid(text, "a whole number of up to nine digits"))
 }
 
-fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, SettingError> {
+pub(super) fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, SettingError> {
     choices
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(text))
@@ -170,7 +201,7 @@ fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, Setting
         .ok_or_else(|| unknown(text, choices.iter().map(|(name, _)| *name)))
 }
 
-fn parse_names(value: &Value) -> Result<Vec<String>, SettingError> {
+pub(super) fn parse_names(value: &Value) -> Result<Vec<String>, SettingError> {
     match value {
         Value::Array(items) => items
             .iter()
@@ -207,7 +238,7 @@ fn require_non_empty(names: Vec<String>) -> Result<Vec<String>, SettingError> {
 }
 
 /// Parses a table, or a string `NAME=VALUE,…` in which an unnamed value belongs to `default_name`.
-fn parse_pairs<'v>(
+pub(super) fn parse_pairs<'v>(
     value: &'v Value,
     default_name: Option<&'v str>,
 ) -> Result<BTreeMap<&'v str, &'v str>, SettingError> {

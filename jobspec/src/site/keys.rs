@@ -10,6 +10,9 @@ const NO_USER_LIMIT: u64 = 0;
 
 /// A table of the site file.
 pub trait SiteEntry: Clone + Default {
+    /// The keys that have no default.
+    const REQUIRED: &'static [&'static str] = &[];
+
     /// The entry's keys and settings, in output order.
     fn fields(&mut self) -> Vec<(&'static str, SettingRef<'_>)>;
 
@@ -18,7 +21,9 @@ pub trait SiteEntry: Clone + Default {
         let mut entry = self.clone();
         let mut default = Self::default();
         let pairs = entry.fields().into_iter().zip(default.fields());
-        let changed = pairs.filter(|(field, default)| field != default);
+        let changed = pairs.filter(|((key, field), (_, default))| {
+            field != default || Self::REQUIRED.contains(key)
+        });
         changed
             .map(|((key, field), _)| (key, field.into_json()))
             .collect()

@@ -1,10 +1,11 @@
-//! The site file: queues, teams and QOS as TOML. [`parse`] reads exactly what [`write()`] has written.
+//! The site file: queues, teams, QOS and pools as TOML. [`parse`] reads exactly what [`write()`] has written.
 //!
 //! Each key is declared once, as a field of a [`SiteEntry`], for files, flags, JSON and [`changes`].
 
 mod field;
 mod keys;
 mod output;
+mod pools;
 mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,6 +86,7 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
     let mut kept = keep_unlisted("queues", &mut config.queues, &base.queues);
     kept.extend(keep_unlisted("teams", &mut config.teams, &base.teams));
     kept.extend(keep_unlisted("qos", &mut config.qos, &base.qos));
+    kept.extend(keep_unlisted("pools", &mut config.pools, &base.pools));
     let mut defaults = base.default_teams.clone();
     drop_stale_defaults(&mut defaults, &config.teams);
     kept.extend(keep_unlisted(
@@ -169,6 +171,7 @@ impl SiteReader {
         let mut config = SiteConfig {
             queues: self.read_entries(root, "queues"),
             qos: self.read_entries(root, "qos"),
+            pools: self.read_entries(root, "pools"),
             ..SiteConfig::default()
         };
         for (name, mut section) in root.table_map("teams") {
@@ -198,6 +201,8 @@ impl SiteReader {
             if let Some((line, value)) = section.value(key) {
                 self.lines.insert(format!("{}.{key}", section.path()), line);
                 section.ok_or_report(key, field.assign(&stringify_scalars(&value)));
+            } else if E::REQUIRED.contains(&key) {
+                section.add_error(key, "missing", "set it");
             }
         }
         entry

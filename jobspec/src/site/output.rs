@@ -30,6 +30,9 @@ fn tables(config: &SiteConfig) -> Vec<(String, Vec<(&str, Value)>)> {
             tables.push((path(&overrides, user), member.settings()));
         }
     }
+    for (name, pool) in &config.pools {
+        tables.push((path("pools", name), pool.settings()));
+    }
     if !config.default_teams.is_empty() {
         let defaults = config
             .default_teams

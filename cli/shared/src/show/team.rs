@@ -278,6 +278,7 @@ pub fn export(config: &SiteConfig) -> CommandOutput {
             "queues": Value::from_iter(config.queues.iter().map(|(name, queue)| (name, settings(queue)))),
             "qos": Value::from_iter(config.qos.iter().map(|(name, qos)| (name, settings(qos)))),
             "teams": Value::from_iter(config.teams.iter().map(|(name, team)| (name, team_settings(team)))),
+            "pools": Value::from_iter(config.pools.iter().map(|(name, pool)| (name, settings(pool)))),
             "default_teams": config.default_teams,
         }),
         names: config
@@ -285,6 +286,7 @@ pub fn export(config: &SiteConfig) -> CommandOutput {
             .keys()
             .chain(config.qos.keys())
             .chain(config.teams.keys())
+            .chain(config.pools.keys())
             .cloned()
             .collect(),
     }

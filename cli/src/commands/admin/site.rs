@@ -236,9 +236,13 @@ async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult
             let queues = pluralise(config.queues.len(), "queue");
             let teams = pluralise(config.teams.len(), "team");
             let qos = config.qos.len();
+            let pools = match config.pools.len() {
+                0 => String::new(),
+                count => format!(", {}", pluralise(count, "pool")),
+            };
             let file = file.display().to_string();
             CommandOutput {
-                text: format!("{file} is valid: {queues}, {teams}, {qos} QOS\n"),
+                text: format!("{file} is valid: {queues}, {teams}, {qos} QOS{pools}\n"),
                 json: json!({ "file": file, "valid": true }),
                 names: vec![file],
             }
@@ -284,7 +288,7 @@ fn desired_config(
     if args.prune && text.trim().is_empty() {
         let hint = "if that is what you want, give a file that has only a comment";
         return Err(CliError::usage(
-            "the file is empty, so --prune would delete all queues, teams and QOS",
+            "the file is empty, so --prune would delete all queues, teams, QOS and pools",
             hint,
         ));
     }
