@@ -8,6 +8,7 @@ mod job_data;
 mod local;
 mod pmix;
 mod policy;
+mod pool;
 mod queue;
 mod rental;
 mod reservation;
@@ -37,6 +38,7 @@ pub(crate) use job_data::{FetchArgs, SecretAction, SecretArgs};
 pub(crate) use local::{DevArgs, DoctorArgs, DownArgs, UpArgs};
 pub(crate) use pmix::PmixArgs;
 pub(crate) use policy::{DEFAULT_OBJECTIVE, PolicySubcommand};
+pub(crate) use pool::{PoolAction, PoolCommand};
 pub(crate) use queue::{QueueAction, QueueSetArgs};
 pub(crate) use reservation::ReservationAction;
 pub(crate) use restore::RestoreArgs;
@@ -252,6 +254,8 @@ pub(crate) enum Command {
     Nodes,
     /// Show a node, or quarantine, return or fence nodes
     Node(NodeArgs),
+    #[command(flatten)]
+    Pools(PoolCommand),
     /// Stop scheduling on nodes, and let their running jobs finish
     #[command(visible_alias = "cordon")]
     Drain(DrainArgs),

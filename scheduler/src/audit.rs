@@ -22,7 +22,7 @@ use crate::{MasterConfig, StartError};
 /// Maximum number of lines buffered for the writer thread. Calls never wait for the disk.
 const QUEUE_CAPACITY: usize = 65_536;
 /// Methods that are logged only if refused: reads that reveal nothing private to others, and traffic between daemons.
-const QUIET_METHODS: [&str; 29] = [
+const QUIET_METHODS: [&str; 30] = [
     "Get",
     "List",
     "Why",
@@ -52,6 +52,7 @@ const QUIET_METHODS: [&str; 29] = [
     "GetConfig",
     "ListTeams",
     "GetTeamUsage",
+    "ListPools",
 ];
 /// Length limit for text that the caller controls.
 const MAX_TEXT_BYTES: usize = 300;
@@ -103,6 +104,9 @@ pub(crate) fn describe_request(request: &Request) {
             | Request::FenceNode { name }
             | Request::ChangeNode { name, .. }
             | Request::SetHealth { name, .. } => format!("node {name}"),
+            Request::PausePool { name, .. } | Request::ResumePool { name, .. } => {
+                format!("pool {name}")
+            }
             Request::SetWindow(reservation) => format!("reservation {}", reservation.name),
             Request::DeleteWindow(name) => format!("reservation {name}"),
             Request::SetQueue { name, .. } | Request::DeleteQueue { name } => {
@@ -112,7 +116,11 @@ pub(crate) fn describe_request(request: &Request) {
                 let queues = config.queues.len();
                 let teams = config.teams.len();
                 let qos = config.qos.len();
-                format!("configuration with {queues} queues, {teams} teams and {qos} QOS")
+                let pools = match config.pools.len() {
+                    0 => String::new(),
+                    count => format!("{count} pools, "),
+                };
+                format!("configuration with {pools}{queues} queues, {teams} teams and {qos} QOS")
             }
             Request::AddMaster { id, .. } | Request::RemoveMaster { id } => format!("master {id}"),
             Request::IssueCertificate { identity, .. }

@@ -12,7 +12,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Control jobs", &["cancel", "hold", "release", "requeue", "scale", "limit", "time-limit", "update"]),
     ("Serve models", &["services", "key", "gateway"]),
     ("Monitor the cluster", &["status", "top", "ui", "events", "report", "doctor"]),
-    ("Manage nodes", &["nodes", "node", "drain", "undrain", "reservations", "reservation"]),
+    ("Manage nodes", &["nodes", "node", "drain", "undrain", "pools", "pool", "reservations", "reservation"]),
     ("Manage scheduling", &["queues", "queue", "teams", "team", "qos", "config", "policy", "what-if"]),
     ("Administer the cluster", &["init", "token", "join", "cert", "masters", "backup", "restore", "slurm"]),
     ("Run a local cluster", &["up", "down", "dev", "demo"]),

@@ -17,7 +17,7 @@ use self::jobs::{
     change, fetch, forward, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
 };
 use self::local::{cluster, help};
-use self::nodes::{drain, node};
+use self::nodes::{drain, node, pools};
 use crate::args::{Cli, Command};
 use crate::bench;
 use crate::context::CommandContext;
@@ -74,6 +74,7 @@ async fn dispatch(context: &CommandContext, command: Command) -> CliResult {
         Command::Node(args) => node::run(context, args).await,
         Command::Drain(args) => drain::run(context, &args).await,
         Command::Undrain { nodes } => node::undrain(context, &nodes).await,
+        Command::Pools(command) => pools::run(context, command).await,
         Command::Queues => queues::list(context).await,
         Command::Queue { action } => queues::run(context, action).await,
         Command::Site(command) => site::run(context, command).await,

@@ -4,6 +4,7 @@ mod cluster;
 mod jobs;
 mod nodes;
 mod pods;
+mod pools;
 mod scheduling;
 mod secrets_and_uploads;
 mod services;

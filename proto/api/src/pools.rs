@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_types::CalendarPeriod;
 use berth_types::pool::{
-    InstanceShape, OfferingId, PoolInstance, PoolPause, PoolSpec, ProviderFailure,
+    InstancePhase, InstanceShape, OfferingId, PoolInstance, PoolPause, PoolSpec, ProviderFailure,
 };
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +29,15 @@ pub struct PoolView {
     pub cost: PoolCost,
     /// Such as a node that is unlike its template.
     pub warnings: Vec<String>,
+}
+
+impl PoolView {
+    pub fn count_in(&self, phase: InstancePhase) -> usize {
+        self.instances
+            .values()
+            .filter(|instance| instance.phase == phase)
+            .count()
+    }
 }
 
 /// Whether a pool can launch nodes.

@@ -29,6 +29,7 @@ mod object_store;
 mod planning;
 mod pods;
 mod pool;
+mod pool_calls;
 mod progress;
 mod queue;
 mod request;

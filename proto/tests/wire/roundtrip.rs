@@ -55,6 +55,7 @@ fn jobs_round_trip() {
 fn nodes_round_trip() {
     assert_round_trips::<v1::NodeSpec, NodeSpec>();
     assert_round_trips::<v1::Node, NodeView>();
+    assert_round_trips::<v1::Pool, berth_api::pools::PoolView>();
     for reservation in samples::<NodeReservation>() {
         assert_decodes_to(v1::Reservation::from(reservation.clone()), reservation);
     }

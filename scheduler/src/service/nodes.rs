@@ -1,9 +1,10 @@
-//! The `berth.v1.Nodes` service: listing and administering nodes.
+//! The `berth.v1.Nodes` service: listing and administering nodes and pools.
 
 use berth_proto::rpc::Encoded;
 use berth_proto::v1;
 use tonic::{Request, Response, Status};
 
+use super::access::caller;
 use super::no_redaction;
 use crate::shared::MasterContext;
 
@@ -58,6 +59,33 @@ impl v1::nodes_server::Nodes for NodesService {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn list_pools(
+        &self,
+        _: Request<v1::ListPoolsRequest>,
+    ) -> Result<Response<v1::ListPoolsResponse>, Status> {
+        self.0.respond(berth_api::Request::ListPools).await
+    }
+
+    async fn pause_pool(
+        &self,
+        mut request: Request<v1::PausePoolRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
+        if let Some(leaf) = caller(&request) {
+            request.get_mut().user.clone_from(&leaf.identity.name);
+        }
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn resume_pool(
+        &self,
+        mut request: Request<v1::ResumePoolRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
+        if let Some(leaf) = caller(&request) {
+            request.get_mut().user.clone_from(&leaf.identity.name);
+        }
         self.0.serve(request.into_inner()).await
     }
 

@@ -14,6 +14,7 @@ pub mod ledger;
 pub mod metrics;
 pub mod node;
 pub mod policy;
+pub mod pool;
 mod printer;
 pub mod progress;
 pub mod queue;

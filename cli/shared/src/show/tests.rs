@@ -18,7 +18,7 @@ use super::*;
 /// When every job was submitted: 2023-11-14T22:13:20Z.
 const T0: u64 = 1_700_000_000_000;
 
-fn printer(format: OutputFormat) -> OutputPrinter {
+pub(super) fn printer(format: OutputFormat) -> OutputPrinter {
     OutputPrinter {
         format,
         heading: true,

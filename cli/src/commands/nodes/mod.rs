@@ -2,3 +2,4 @@
 
 pub(super) mod drain;
 pub(super) mod node;
+pub(super) mod pools;
