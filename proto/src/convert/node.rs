@@ -115,7 +115,7 @@ convert! {
         id,
         spec: required,
         state, reason, since_ms, used_milligpu, used_millicpu, used_mem_bytes, tasks, jobs,
-        connected, reboot,
+        connected, reboot, is_terminated,
         isolation: omit_default = decode_isolation(wire.isolation)?,
         health, telemetry,
     }

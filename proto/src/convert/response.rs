@@ -132,7 +132,7 @@ convert! {
     }
     flatten nodes: NodeCounts {
         ready as nodes_ready, quarantined as nodes_quarantined, draining as nodes_draining,
-        lost as nodes_lost,
+        lost as nodes_lost, terminated as nodes_terminated,
     }
     encode {
         jobs: value.jobs.iter()

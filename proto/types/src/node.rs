@@ -274,4 +274,7 @@ pub struct NodeView {
     /// Scratch space, bandwidth and custom resources in use.
     #[serde(default)]
     pub used_counted: ResourceCounts,
+    /// The node is lost because its pool instance has ended.
+    #[serde(default)]
+    pub is_terminated: bool,
 }

@@ -119,6 +119,7 @@ fn state_label(node: &NodeView) -> &'static str {
         }
         NodeState::Ready => "ready",
         NodeState::Draining => "draining",
+        NodeState::Lost if is_scaled_down(node) => "terminated",
         NodeState::Lost => "lost",
     }
 }
@@ -126,17 +127,19 @@ fn state_label(node: &NodeView) -> &'static str {
 /// True for a node that its pool has terminated, which should not be reported as lost.
 pub(super) fn is_scaled_down(node: &NodeView) -> bool {
     let is_gone = node.state == NodeState::Lost && node.jobs.is_empty();
-    is_gone && node.spec.labels.contains_key(POOL_LABEL)
+    // Earlier releases did not record the end of an instance that had failed.
+    let is_unrecorded = node.spec.cloud.is_none() && node.spec.labels.contains_key(POOL_LABEL);
+    node.is_terminated || (is_gone && is_unrecorded)
 }
 
 fn register_nodes(registry: &mut Registry, nodes: &[NodeView]) {
-    let nodes: Vec<&NodeView> = nodes.iter().filter(|node| !is_scaled_down(node)).collect();
-    let counts = ["ready", "quarantined", "draining", "lost"].map(|state| {
+    let counts = ["ready", "quarantined", "draining", "lost", "terminated"].map(|state| {
         let in_state = nodes.iter().filter(|node| state_label(node) == state);
         (vec![("state", state.to_owned())], in_state.count() as f64)
     });
     gauge_family(registry, &table::NODES, counts);
 
+    let nodes: Vec<&NodeView> = nodes.iter().filter(|node| !is_scaled_down(node)).collect();
     let name = |node: &NodeView| ("node", node.spec.name.clone());
     let states = nodes.iter().map(|node| {
         let labels = vec![name(node), ("state", state_label(node).to_owned())];

@@ -286,6 +286,7 @@ pub fn node_view(
         id: node.id,
         spec: Arc::clone(&node.spec),
         state: node.state(),
+        is_terminated: state.is_terminated(node),
         reason: node_reason(state, node, connected),
         since_ms: node.since_ms,
         used_milligpu,
@@ -303,6 +304,18 @@ pub fn node_view(
         health: health::views(state, node.id, state.time_ms),
         telemetry: telemetry.get(&node.id).map_or(Vec::new(), |t| t.to_vec()),
     }
+}
+
+/// Counts the lost nodes whose pool instances have ended.
+pub fn terminated_count(state: &State) -> u32 {
+    if state.index.nodes.lost_in_pools == 0 {
+        return 0;
+    }
+    state
+        .nodes
+        .values()
+        .filter(|node| state.is_terminated(node))
+        .count() as u32
 }
 
 /// Counts the jobs without a placement, including array elements that are not jobs yet.

@@ -45,6 +45,7 @@ pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView)
                 "quarantined": status.nodes.quarantined,
                 "draining": status.nodes.draining,
                 "lost": status.nodes.lost,
+                "terminated": status.nodes.terminated,
             },
             "gpus": total_milligpu as f64 / 1000.0,
             "gpus_used": used_milligpu as f64 / 1000.0,
@@ -72,10 +73,13 @@ fn status_fields(status: &StatusView, policy: &PolicyView) -> String {
         status.cluster_id, status.cluster_version
     );
     let term = format!("{}, applied {}", status.term, status.applied);
-    let nodes = format!(
+    let mut nodes = format!(
         "{} ready, {} quarantined, {} draining, {} lost",
         status.nodes.ready, status.nodes.quarantined, status.nodes.draining, status.nodes.lost
     );
+    if status.nodes.terminated > 0 {
+        nodes += &format!(", {} terminated", status.nodes.terminated);
+    }
     let (used, total) = status.milligpu;
     let gpus = format!("{} of {} in use", milli_text(used), milli_text(total));
     field_list(&[

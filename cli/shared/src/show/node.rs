@@ -7,6 +7,7 @@ use berth_types::{NodeState, NodeView};
 use serde_json::{Value, json};
 
 use super::health;
+use super::pool::{price_text, rental_json};
 use super::printer::{CommandOutput, OutputPrinter, field_list, join, non_zero, or_empty};
 use super::time::{bytes_text, milli_text, rfc3339};
 
@@ -18,6 +19,7 @@ fn state_name(node: &NodeView) -> &'static str {
             _ => "ready",
         },
         NodeState::Draining => "draining",
+        NodeState::Lost if node.is_terminated => "terminated",
         NodeState::Lost => "lost",
     }
 }
@@ -170,6 +172,10 @@ pub fn detail(printer: &OutputPrinter, node: &NodeView) -> CommandOutput {
         .labels
         .iter()
         .map(|(key, value)| format!("{key}={value}"));
+    let rental = spec.cloud.as_ref().map(|facts| {
+        let price = price_text(facts.price_micros);
+        format!("{}; hourly price {price}", facts.offering)
+    });
     let in_use = |[used, total]: [String; 2]| format!("{used} of {total} in use");
     let last_port = u32::from(spec.port_first) + u32::from(spec.port_count.saturating_sub(1));
     let mut text = field_list(&[
@@ -181,6 +187,7 @@ pub fn detail(printer: &OutputPrinter, node: &NodeView) -> CommandOutput {
         ("connected", connected.into()),
         ("address", spec.address.clone()),
         ("rack", spec.rack.clone()),
+        ("rented", or_empty(rental)),
         ("labels", join(labels, " ")),
         ("cpus", in_use(cpu_amounts(node))),
         ("memory", in_use(memory_amounts(node))),
@@ -249,10 +256,22 @@ fn to_json(node: &NodeView) -> Value {
             "readings": health::readings_json(node, i),
         })
     });
+    // Scripts for earlier releases know no other name for a node that is gone.
+    let state = if node.is_terminated {
+        "lost"
+    } else {
+        state_name(node)
+    };
+    let cloud = spec
+        .cloud
+        .as_ref()
+        .map(|facts| rental_json(&facts.offering, facts.price_micros));
     json!({
         "id": node.id.to_string(),
         "name": spec.name,
-        "state": state_name(node),
+        "state": state,
+        "terminated": node.is_terminated,
+        "cloud": cloud,
         "reason": node.reason,
         "health": health::to_json(health::for_node(node)),
         "gpus_out_of_service": health::unusable_gpus(node).count(),

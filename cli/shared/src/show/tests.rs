@@ -358,6 +358,7 @@ fn node() -> NodeView {
         },
         health: Vec::new(),
         telemetry: Vec::new(),
+        is_terminated: false,
         reboot: String::new(),
     }
 }
@@ -545,4 +546,17 @@ fn gpu_count_excludes_ended_pods() {
     };
     // The ended pod had half a GPU.
     assert_eq!(berth_job::summary::milligpu(&job), full_milligpu - 500);
+}
+
+#[test]
+fn terminated_node_keeps_its_released_state_in_json() {
+    let view = NodeView {
+        state: NodeState::Lost,
+        is_terminated: true,
+        ..node()
+    };
+    let output = node::list(&printer(OutputFormat::Table), &[view]);
+    assert!(output.text.contains("terminated"), "{}", output.text);
+    assert_eq!(output.json["nodes"][0]["state"], "lost");
+    assert_eq!(output.json["nodes"][0]["terminated"], true);
 }

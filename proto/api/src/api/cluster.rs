@@ -38,6 +38,9 @@ pub struct NodeCounts {
     pub draining: u32,
     /// Nodes that are out of contact.
     pub lost: u32,
+    /// Nodes whose pool instances have ended. They do not count as lost.
+    #[serde(default)]
+    pub terminated: u32,
 }
 
 /// What the leader has seen of the scheduled backups.

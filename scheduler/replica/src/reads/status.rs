@@ -17,11 +17,13 @@ impl Leader<'_> {
             .map(|(id, info)| self.master_view(&raft, *id, info.clone()))
             .collect();
         let totals = self.state.index.nodes;
+        let terminated = query::terminated_count(self.state);
         let nodes = NodeCounts {
             ready: totals.ready,
             quarantined: totals.quarantined,
             draining: totals.draining,
-            lost: totals.lost,
+            lost: totals.lost.saturating_sub(terminated),
+            terminated,
         };
         let last_round_us = self.rounds.last_duration_ms * 1000;
         StatusView {

@@ -4,6 +4,7 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
+use berth_types::pool::POOL_LABEL;
 use berth_types::{JobId, JobState, NodeId, NodeState};
 use imbl::{OrdMap, OrdSet};
 
@@ -26,6 +27,8 @@ pub struct NodeTotals {
     pub quarantined: u32,
     pub draining: u32,
     pub lost: u32,
+    /// The lost nodes that belong to pools, and so may be terminated.
+    pub lost_in_pools: u32,
     /// Nodes with jobs that a drain is to evict.
     pub evicting: u32,
     /// GPUs allocated to tasks.
@@ -124,6 +127,9 @@ impl StateIndexes {
                 NodeState::Lost => &mut totals.lost,
             };
             *nodes = nodes.saturating_add_signed(sign);
+            if node.state == NodeState::Lost && node.spec.labels.contains_key(POOL_LABEL) {
+                totals.lost_in_pools = totals.lost_in_pools.saturating_add_signed(sign);
+            }
             if node.is_evicting {
                 totals.evicting = totals.evicting.saturating_add_signed(sign);
             }

@@ -195,6 +195,8 @@ impl<'a> SlurmNode<'a> {
 
     pub(super) fn base_state(&self) -> &'static str {
         match self.view.state {
+            // Slurm shows a cloud node without an instance as idle and powered down.
+            NodeState::Lost if self.view.is_terminated => "IDLE",
             NodeState::Lost => "DOWN",
             _ if self.view.tasks == 0 => "IDLE",
             _ if self.used_cpus() == self.cpus() => "ALLOCATED",
@@ -214,13 +216,16 @@ impl<'a> SlurmNode<'a> {
             }
             states.push("RESERVED");
         }
-        if !self.view.connected {
+        if self.view.is_terminated {
+            states.extend(["CLOUD", "POWERED_DOWN"]);
+        } else if !self.view.connected {
             states.push("NOT_RESPONDING");
         }
         states
     }
 
-    /// Returns the short and long state names that `sinfo` prints. A `*` marks a node that is not responding.
+    /// Returns the short and long state names that `sinfo` prints. A `*` marks a node that is not responding, and a
+    /// `~` one that is powered down.
     pub(super) fn sinfo_state(&self) -> [String; 2] {
         let words = match self.states()[..] {
             ["DOWN", ..] => ["down", "down"],
@@ -232,7 +237,14 @@ impl<'a> SlurmNode<'a> {
             ["MIXED", ..] => ["mix", "mixed"],
             _ => ["alloc", "allocated"],
         };
-        words.map(|word| format!("{word}{}", if self.view.connected { "" } else { "*" }))
+        let mark = if self.view.is_terminated {
+            "~"
+        } else if self.view.connected {
+            ""
+        } else {
+            "*"
+        };
+        words.map(|word| format!("{word}{mark}"))
     }
 
     /// Counts this node once, in its category.
@@ -241,6 +253,7 @@ impl<'a> SlurmNode<'a> {
         match (self.view.state, self.view.tasks) {
             (NodeState::Ready | NodeState::Draining, 1..) => counts.allocated = 1,
             (NodeState::Ready, 0) => counts.idle = 1,
+            _ if self.view.is_terminated => counts.idle = 1,
             _ => counts.other = 1,
         }
         counts
@@ -249,7 +262,7 @@ impl<'a> SlurmNode<'a> {
     pub(super) fn cpu_counts(&self) -> StateCounts {
         let allocated = self.used_cpus();
         let free = self.cpus() - allocated;
-        let is_ready = self.view.state == NodeState::Ready;
+        let is_ready = self.view.state == NodeState::Ready || self.view.is_terminated;
         StateCounts {
             allocated,
             idle: if is_ready { free } else { 0 },

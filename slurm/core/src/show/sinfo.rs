@@ -49,9 +49,11 @@ fn is_selected(node: &SlurmNode<'_>, names: Option<&[String]>, options: &SlurmOp
             && node.base_state() == "MIXED";
         state == "all" || is_mixed || node_states.any(|name| name.starts_with(&state))
     };
-    let is_excluded = (options.has("list-reasons") && node.view.state == NodeState::Ready)
-        || (options.has("dead") && node.view.connected)
-        || (options.has("responding") && !node.view.connected);
+    let is_well = node.view.state == NodeState::Ready || node.view.is_terminated;
+    let is_dead = !node.view.connected && !node.view.is_terminated;
+    let is_excluded = (options.has("list-reasons") && is_well)
+        || (options.has("dead") && !is_dead)
+        || (options.has("responding") && is_dead);
     !is_excluded
         && names.is_none_or(|names| names.iter().any(|name| name == node.name()))
         && (states.is_empty() || states.iter().any(|terms| terms.split('&').all(has_state)))
