@@ -145,6 +145,8 @@ pub enum CertificateGrant {
     Token(JoinToken),
     /// A valid certificate, presented on the requesting connection.
     Renewal { serial: u64 },
+    /// The verified token of a pool's node. `id` stands for the key of its launch.
+    Launch { id: u64 },
 }
 
 /// The log's record of a join token, which enforces its use limit.

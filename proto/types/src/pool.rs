@@ -153,6 +153,8 @@ pub struct PoolInstance {
     pub has_worked: bool,
     /// The record comes from a backup, and the node has not registered since. The original cluster may still use it.
     pub is_restored: bool,
+    /// Its join token is used. Only `apply` sets this.
+    pub has_joined: bool,
 }
 
 impl PoolInstance {

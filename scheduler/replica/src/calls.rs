@@ -17,7 +17,7 @@ use std::mem;
 use berth_api::{Request, Response};
 use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::PodTransition;
-use berth_types::{ApiError, ErrorKind, MasterId};
+use berth_types::{ApiError, CertificateGrant, ErrorKind, MasterId};
 
 use super::leader::Leader;
 use super::membership::leader_is_leaving;
@@ -348,6 +348,10 @@ fn min_cluster_version(request: &Request) -> u32 {
         | Request::OrderMessages(_)
         | Request::GetSubscription { .. }
         | Request::ListMessages { .. } => RELEASE_0_3,
+        Request::IssueCertificate {
+            grant: CertificateGrant::Launch { .. },
+            ..
+        } => RELEASE_0_5,
         Request::IssueCertificate { identity, .. } | Request::RevokeCertificates { identity }
             if identity.role.min_cluster_version() > 1 =>
         {

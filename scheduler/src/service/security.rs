@@ -111,7 +111,7 @@ impl v1::security_server::Security for SecurityService {
         let claims = authority.verify_token(&request.token, now_ms());
         let claims = claims.map_err(|e| bad_token(&e))?;
         let identity = claims.identity(&request.name).map_err(|e| bad_token(&e))?;
-        let grant = CertificateGrant::Token(claims.to_record());
+        let grant = claims.to_grant();
         self.issue(identity, &request.signing_request, grant).await
     }
 

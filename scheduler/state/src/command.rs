@@ -508,6 +508,10 @@ impl Command {
                 findings.iter().map(finding_since).max().unwrap_or(2)
             }
             Command::Serve(command) => command.min_cluster_version(),
+            Command::IssueCertificate {
+                grant: CertificateGrant::Launch { .. },
+                ..
+            } => RELEASE_0_5,
             Command::IssueCertificate { identity, .. }
             | Command::RevokeCertificates { identity } => identity.role.min_cluster_version(),
             Command::SubmitJob { spec, .. } => spec.min_cluster_version().max(1),

@@ -135,7 +135,17 @@ impl PoolStatus {
     }
 }
 
+/// Stands for a launch's key in its join tokens.
+pub fn launch_id(key: &str) -> u64 {
+    crate::codec::short_hash(key.as_bytes()) as u64
+}
+
 impl State {
+    /// Includes removed pools that still have instances.
+    pub fn pool_names(&self) -> impl Iterator<Item = &String> {
+        self.operations.pools.keys()
+    }
+
     pub fn pool(&self, name: &str) -> Option<&PoolStatus> {
         self.operations.pools.get(name)
     }

@@ -6,7 +6,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use berth_types::{AccessRole, CertIdentity, JoinToken};
+use berth_types::{AccessRole, CertIdentity, CertificateGrant, JoinToken};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,8 @@ pub enum NamePattern {
     Exactly(String),
     /// Any unused name with this prefix.
     Starting(String),
+    /// Exactly this name, while a pool's launch with the token's id holds it.
+    Launched(String),
 }
 
 impl NamePattern {
@@ -46,14 +48,14 @@ impl NamePattern {
 
     pub fn exact_name(&self) -> Option<&str> {
         match self {
-            NamePattern::Exactly(name) => Some(name),
+            NamePattern::Exactly(name) | NamePattern::Launched(name) => Some(name),
             NamePattern::Starting(_) => None,
         }
     }
 
     fn matches(&self, name: &str) -> bool {
         match self {
-            NamePattern::Exactly(exact) => name == exact,
+            NamePattern::Exactly(exact) | NamePattern::Launched(exact) => name == exact,
             NamePattern::Starting(prefix) => name.starts_with(prefix.as_str()),
         }
     }
@@ -62,7 +64,7 @@ impl NamePattern {
 /// The signed contents of a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenClaims {
-    /// Random token id.
+    /// Random, or the id of a launch.
     pub id: u64,
     pub role: AccessRole,
     pub names: NamePattern,
@@ -94,13 +96,16 @@ impl TokenClaims {
     }
 
     /// The part of the claims that the Raft log stores.
-    pub fn to_record(&self) -> JoinToken {
-        JoinToken {
+    pub fn to_grant(&self) -> CertificateGrant {
+        if let NamePattern::Launched(_) = self.names {
+            return CertificateGrant::Launch { id: self.id };
+        }
+        CertificateGrant::Token(JoinToken {
             id: self.id,
             uses: self.uses,
             expires_ms: self.expires_ms,
             exact: self.names.exact_name().is_some(),
-        }
+        })
     }
 }
 
@@ -130,10 +135,27 @@ impl CertAuthority {
             expires_ms,
             authority: self.fingerprint(),
         };
-        let mut bytes = postcard::to_stdvec(&claims).expect("plain data in memory serialises");
+        Ok(self.sign_token(&claims))
+    }
+
+    /// Signs the token of a pool's node, which is the same on every master and at any time. The log decides how long
+    /// it is valid.
+    pub fn launch_token(&self, node: &str, launch_id: u64) -> String {
+        self.sign_token(&TokenClaims {
+            id: launch_id,
+            role: AccessRole::Node,
+            names: NamePattern::Launched(node.to_owned()),
+            uses: 1,
+            expires_ms: u64::MAX,
+            authority: self.fingerprint(),
+        })
+    }
+
+    fn sign_token(&self, claims: &TokenClaims) -> String {
+        let mut bytes = postcard::to_stdvec(claims).expect("plain data in memory serialises");
         let mac = ring::hmac::sign(&self.token_key, &bytes);
         bytes.extend_from_slice(mac.as_ref());
-        Ok(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
     /// Verifies a token's MAC and expiry. The use count is enforced by the Raft log.
@@ -217,11 +239,22 @@ mod tests {
         for invalid in ["", "cpu-7", "gpu-/"] {
             assert!(claims.identity(invalid).is_err(), "{invalid}");
         }
-        assert!(!claims.to_record().exact);
+        assert!(matches!(claims.to_grant(), CertificateGrant::Token(token) if !token.exact));
 
         // Verification fails after the expiry, and in another cluster.
         assert!(ca.verify_token(&token, NOW + 1_000).is_err(), "expired");
         assert!(other_ca.verify_token(&token, NOW).is_err());
+    }
+
+    #[test]
+    fn launch_token_is_repeatable_and_names_its_node_and_launch() {
+        let ca = CertAuthority::generate(NOW).unwrap();
+        let token = ca.launch_token("p-1", 7);
+        assert_eq!(token, ca.launch_token("p-1", 7));
+        let claims = ca.verify_token(&token, NOW).unwrap();
+        assert_eq!(claims.to_grant(), CertificateGrant::Launch { id: 7 });
+        assert_eq!(claims.identity("").unwrap().to_string(), "node p-1");
+        assert!(claims.identity("p-10").is_err());
     }
 
     #[test]

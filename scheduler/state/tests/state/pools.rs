@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use berth_fixtures::{HOUR_MS, TestCluster};
 use berth_state::Command;
+use berth_state::apply::{CommandResult, Rejection};
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::operations::OperationStep;
-use berth_state::pools::{PoolStatus, PoolUpdate};
+use berth_state::pools::{PoolStatus, PoolUpdate, launch_id};
 use berth_types::CalendarPeriod::{Day, Total};
 use berth_types::pool::{
     CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance, PoolSpec,
 };
-use berth_types::{JobSpec, JobState, LostNodePolicy, SiteConfig};
+use berth_types::{
+    AccessRole, CertIdentity, CertificateGrant, JobSpec, JobState, LostNodePolicy, SiteConfig,
+};
 
 use crate::make;
 
@@ -21,6 +24,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
         ("ApplyPools", configure(spec())),
         ("BeginLaunch", launch("a", &["p-0"])),
         ("EndInstance", end("a")),
+        ("JoinLaunchedNode", join("p-0", "a")),
     ]
 }
 
@@ -88,6 +92,65 @@ fn launching() -> TestCluster {
 
 fn status(cluster: &TestCluster) -> &PoolStatus {
     cluster.state.pool("p").unwrap()
+}
+
+fn identity(node: &str) -> CertIdentity {
+    CertIdentity {
+        role: AccessRole::Node,
+        name: node.into(),
+    }
+}
+
+fn join(node: &str, key: &str) -> Command {
+    Command::IssueCertificate {
+        identity: identity(node),
+        lifetime_ms: HOUR_MS,
+        grant: CertificateGrant::Launch { id: launch_id(key) },
+    }
+}
+
+#[test]
+fn launch_token_works_once_and_its_certificate_ends_with_the_instance() {
+    let expired = CommandResult::Rejected(Rejection::TokenExpired);
+    let mut cluster = launching();
+    assert_eq!(cluster.commit(join("p-1", "a")), expired);
+    assert!(matches!(
+        cluster.commit(join("p-0", "a")),
+        CommandResult::CertificateIssued { serial: 1, .. }
+    ));
+    // The leader's copy of the record is from before the join.
+    cluster.commit_ok(grant(0));
+    assert_eq!(
+        cluster.commit(join("p-0", "a")),
+        CommandResult::Rejected(Rejection::TokenUsed)
+    );
+
+    cluster.commit_ok(end("a"));
+    cluster.commit_ok(launch("b", &["p-0"]));
+    assert_eq!(cluster.commit(join("p-0", "a")), expired);
+    assert!(matches!(
+        cluster.commit(join("p-0", "b")),
+        CommandResult::CertificateIssued { serial: 2, .. }
+    ));
+    assert!(cluster.state.certificates.is_revoked(&identity("p-0"), 1));
+    assert!(!cluster.state.certificates.is_revoked(&identity("p-0"), 2));
+}
+
+#[test]
+fn launch_that_is_given_up_admits_nobody_and_revokes_nothing() {
+    let mut cluster = launching();
+    let ending = PoolInstance {
+        phase: InstancePhase::Terminating,
+        ..instance("a")
+    };
+    let step = OperationStep::SetInstance("p-0".into(), Some(Box::new(ending)));
+    cluster.commit_ok(Command::RecordOperation(step));
+    assert_eq!(
+        cluster.commit(join("p-0", "a")),
+        CommandResult::Rejected(Rejection::TokenExpired)
+    );
+    cluster.commit_ok(end("a"));
+    assert!(cluster.state.certificates.revoked.is_empty());
 }
 
 #[test]

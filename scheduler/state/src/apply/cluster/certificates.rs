@@ -4,11 +4,13 @@
 use std::sync::Arc;
 
 use berth_types::cluster_version::REQUESTS_SINCE;
+use berth_types::pool::InstancePhase;
 use berth_types::{AccessRole, CertIdentity, CertificateGrant, JoinToken};
 use imbl::OrdMap;
 
 use crate::apply::transition::Transition;
 use crate::apply::{CommandResult, Rejection};
+use crate::pools::launch_id;
 use crate::{CertificateRecord, Revocation, TokenUse};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -54,6 +56,10 @@ impl Transition<'_> {
                 return Err(Rejection::CertificateRevoked(identity.clone()));
             }
             CertificateGrant::Renewal { .. } => None,
+            CertificateGrant::Launch { id } => {
+                self.use_launch_token(identity, *id)?;
+                None
+            }
         };
 
         self.prune_certificates();
@@ -72,7 +78,7 @@ impl Transition<'_> {
             .insert(Arc::new(identity.clone()), certificate);
 
         let verb = match grant {
-            CertificateGrant::Token(_) => "joins",
+            CertificateGrant::Token(_) | CertificateGrant::Launch { .. } => "joins",
             CertificateGrant::Renewal { .. } => "renews its certificate",
         };
         let text = format!("{identity} {verb}: certificate {}", certificate.serial);
@@ -82,6 +88,38 @@ impl Transition<'_> {
             issued_ms: certificate.issued_ms,
             expires_ms: certificate.expires_ms,
         })
+    }
+
+    /// The instance's record counts the use, so that a large pool does not fill the table of tokens.
+    fn use_launch_token(&mut self, identity: &CertIdentity, id: u64) -> Result<(), Rejection> {
+        let Some(instance) = self.state.operations.instances.get_mut(&identity.name) else {
+            return Err(Rejection::TokenExpired);
+        };
+        if identity.role != AccessRole::Node
+            || launch_id(&instance.launch_key) != id
+            || instance.phase == InstancePhase::Terminating
+        {
+            return Err(Rejection::TokenExpired);
+        }
+        // A node that was adopted after a restore has joined in the lost part of the log.
+        if instance.has_joined || instance.registered_ms.is_some() {
+            return Err(Rejection::TokenUsed);
+        }
+        instance.has_joined = true;
+        Ok(())
+    }
+
+    /// Revokes the certificate that an instance got with its launch's token. Others may be part of an image, and stay.
+    pub(super) fn revoke_instance(&mut self, name: &str) {
+        let instance = self.state.operations.instances.get(name);
+        if instance.is_some_and(|instance| instance.has_joined) {
+            let identity = CertIdentity {
+                role: AccessRole::Node,
+                name: name.to_owned(),
+            };
+            // A full table of revocations must not keep the instance's record alive.
+            let _ = self.revoke_certificates(&identity);
+        }
     }
 
     /// Returns the token's record with one more use, or the reason why it cannot be used.

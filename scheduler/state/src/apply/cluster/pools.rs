@@ -91,6 +91,7 @@ impl Transition<'_> {
         // The prices of `[[pools]]` tables have no upper bound.
         new.price_micros = new.price_micros.map(|price| price.min(MAX_PRICE_MICROS));
         let old = old.filter(|old| old.launch_key == new.launch_key);
+        new.has_joined = old.as_ref().is_some_and(|old| old.has_joined);
         let charged_since_ms = old.as_ref().and_then(|old| old.granted_ms);
         new.granted_ms = charged_since_ms.or(new.granted_ms);
         let status = operations.pools.entry(new.pool.clone()).or_default();
@@ -144,6 +145,7 @@ impl Transition<'_> {
             return;
         };
         let was_terminating = instance.phase == InstancePhase::Terminating;
+        self.revoke_instance(name);
         self.set_instance(name, None);
         // If this instance never registered, the node is that of an earlier one.
         let Some(node) = self
