@@ -36,6 +36,7 @@ struct LossyCluster {
 #[async_trait]
 impl Cluster for LossyCluster {
     type SnapshotStream = Empty<Result<v1::SnapshotChunk, Status>>;
+    type CheckProvidersStream = Empty<Result<v1::ProviderCheck, Status>>;
 
     async fn members(
         &self,
@@ -88,6 +89,13 @@ impl Cluster for LossyCluster {
         &self,
         _: Request<v1::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn check_providers(
+        &self,
+        _: Request<v1::CheckProvidersRequest>,
+    ) -> Result<Response<Self::CheckProvidersStream>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -18,7 +18,7 @@ use crate::query::Ec2Query;
 use crate::user_data::JoinSettings;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// By default, an account may call `RunInstances` five times at once, and then twice a second.
 const CONCURRENT_LAUNCHES: usize = 4;
 

@@ -26,6 +26,6 @@ mod query;
 mod user_data;
 mod xml;
 
-pub use client::{CredentialSource, DryRun, Ec2Client, Ec2Pool, Ec2Settings};
+pub use client::{CALL_TIMEOUT, CredentialSource, DryRun, Ec2Client, Ec2Pool, Ec2Settings};
 pub use metadata::{DEFAULT_METADATA_ENDPOINT, MetadataClient};
 pub use user_data::JoinSettings;

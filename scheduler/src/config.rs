@@ -7,8 +7,10 @@ mod health;
 mod notifications;
 mod object_store;
 mod pools;
+mod providers;
 mod users;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
@@ -26,6 +28,7 @@ pub use backups::{BackupConfig, BackupRetention};
 pub use notifications::{MailTransport, NotificationConfig};
 pub use object_store::{ObjectStoreConfig, StoreConnection};
 pub use pools::PoolSettings;
+pub use providers::{ProviderBackend, ProviderScript, ProviderSettings};
 pub use users::{SubmitHookConfig, UsersConfig};
 
 /// Policy names accepted by the `policy` key. The first is the default.
@@ -125,8 +128,9 @@ pub struct MasterConfig {
     pub snapshot_entries: u64,
     /// Log entries between checks of the state's invariants; 0 disables the checks.
     pub check_every: u64,
-    /// Elastic node pools.
+    /// The pools with up and down scripts. The others are in the site file.
     pub pools: Vec<PoolSettings>,
+    pub providers: BTreeMap<String, ProviderSettings>,
     /// Whether a pool's node saves its logs and results before it is terminated.
     pub save_pool_outputs: bool,
     /// Accounts, secrets, uploads and the audit log.
@@ -226,6 +230,11 @@ impl MasterConfig {
             // Only the learned policy has a fallback, so this is true if the configuration names it.
             starts_live: berth_policy::guard::fallback_for(&self.policy).is_some(),
             pools: self.pools.iter().map(|pool| pool.config.clone()).collect(),
+            providers: self
+                .providers
+                .iter()
+                .map(|(name, provider)| (name.clone(), provider.replica_config()))
+                .collect(),
             health: self.health.clone(),
             save_pool_outputs: self.save_pool_outputs,
             site_store: self.object_store.site.clone(),
@@ -280,6 +289,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         timeouts: read_timeouts(root.table("timeouts")),
         masters: read_masters(root.tables("masters"), has_tls),
         pools,
+        providers: providers::read(root, tls_dir.as_deref()),
         users: users::read(root),
         notifications: notifications::read(root.table("messages")),
         health: health::read(root.table("health")),
@@ -302,7 +312,6 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         data_dir: data_dir?.into(),
     };
     check_masters(&config, root);
-    pools::check_policy(&config, root);
     Some(config)
 }
 

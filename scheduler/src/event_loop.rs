@@ -26,7 +26,7 @@ use crate::inbox::{CallReply, InboxMessage, InboxSender};
 use crate::object_store;
 use crate::peers::{OutgoingMessage, PeerLinks};
 use crate::planning::PolicyThread;
-use crate::provider::NodeProvider;
+use crate::provider;
 use crate::readers::ConfirmedRead;
 use crate::sessions::{Outbox, ToAgent};
 use crate::shared::{LeaderStatus, MasterContext};
@@ -57,7 +57,6 @@ pub(crate) struct EffectSinks {
     pub(crate) history: history::HistorySender,
     pub(crate) snapshots: Sender<SnapshotTask>,
     pub(crate) planning: PolicyThread,
-    pub(crate) provider: NodeProvider,
     pub(crate) peers: PeerLinks,
     pub(crate) leader: watch::Sender<LeaderStatus>,
     pub(crate) masters: watch::Sender<Vec<(MasterId, MasterInfo)>>,
@@ -296,6 +295,7 @@ impl EventLoop {
 
     fn apply_effects(&mut self) {
         self.publish_settings();
+        self.publish_pools();
         self.publish_revocations();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
@@ -318,6 +318,20 @@ impl EventLoop {
             shared
                 .groups
                 .set_configured(state.teams.unix_groups().clone());
+        }
+    }
+
+    fn publish_pools(&self) {
+        let pools = &self.replica.state().operations.pools;
+        let specs = || pools.iter().map(|(name, status)| (name, &status.spec));
+        let published = &self.sinks.shared.logged_pools;
+        let is_current = published.borrow().iter().eq(specs());
+        if !is_current {
+            published.send_replace(
+                specs()
+                    .map(|(name, spec)| (name.clone(), Arc::clone(spec)))
+                    .collect(),
+            );
         }
     }
 
@@ -374,11 +388,7 @@ impl EventLoop {
                     self.inputs.push(Input::PolicyAnswer { round, plan: None });
                 }
             }
-            Effect::Provide {
-                pool,
-                node,
-                request,
-            } => self.sinks.provider.send(&pool, node, request),
+            Effect::CallProvider(call) => provider::start_call(&self.sinks.shared, *call),
             Effect::AppendHistory(jobs, layout) => {
                 self.send_history(HistoryTask::Append(jobs, layout))
             }

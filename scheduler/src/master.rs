@@ -42,7 +42,7 @@ use crate::object_store::{self, MasterStores};
 use crate::outage::OutageDetector;
 use crate::peers::{self, PeerLinks};
 use crate::planning::PolicyThread;
-use crate::provider::NodeProvider;
+use crate::provider::NodeProviders;
 use crate::readers::ReaderPools;
 use crate::sessions::AgentSessions;
 use crate::shared::{LeaderStatus, MAX_WATCHER_LAG, MasterContext};
@@ -374,7 +374,6 @@ fn start_threads(
         storage,
         history,
         snapshots,
-        provider: NodeProvider::new(&config.pools, inbox.clone()),
         planning: PolicyThread::start(policy, background, fallback, store.limits, deadline, inbox)?,
         peers,
         leader,
@@ -456,6 +455,8 @@ fn build_shared(
         user_config: Arc::new(config.users.clone()),
         notifications: Arc::new(config.notifications.clone()),
         object_store: Arc::new(config.object_store.clone()),
+        providers: Arc::new(NodeProviders::new(config).map_err(std::io::Error::other)?),
+        logged_pools: watch::Sender::default(),
         stores: Arc::new(MasterStores::new()),
         hook: config.users.submit_hook.clone().map(SubmitHookRunner::new),
         groups: GroupResolver::new(config.users.sends_accounts.clone()),

@@ -68,8 +68,8 @@ pub(crate) async fn expire(shared: &MasterContext) {
 
 /// Finds out whether pools' nodes have nowhere to leave their outputs.
 pub(crate) struct OutputLossCheck {
-    /// A pool may scale down, and the site has no store.
-    applies: bool,
+    /// One of the `[[pools]]` may scale down.
+    has_elastic_pool: bool,
     saves_outputs: bool,
     pools: Vec<String>,
     last: Mutex<Option<LossVerdict>>,
@@ -85,20 +85,19 @@ impl OutputLossCheck {
     pub(crate) fn new(config: &MasterConfig) -> Self {
         let pools = || config.pools.iter().map(|settings| &settings.config);
         Self {
-            applies: config.object_store.site.is_none()
-                && pools().any(|pool| pool.min_nodes < pool.max_nodes),
+            has_elastic_pool: pools().any(|pool| pool.min_nodes < pool.max_nodes),
             saves_outputs: config.save_pool_outputs,
             pools: pools().map(|pool| pool.name.clone()).collect(),
             last: Mutex::default(),
         }
     }
 
-    /// A job that names its own output file, and moves no files, presumably has a shared file system.
-    pub(crate) fn concerns(&self, spec: &JobSpec) -> bool {
-        self.applies
-            && spec.setup.as_ref().is_none_or(|setup| {
-                setup.output.is_empty() || setup.upload.is_some() || !setup.download.is_empty()
-            })
+    pub(crate) fn concerns(&self, shared: &MasterContext, spec: &JobSpec) -> bool {
+        if shared.object_store.site.is_some() || !keeps_outputs_on_node(spec) {
+            return false;
+        }
+        let logged = shared.logged_pools.borrow();
+        self.has_elastic_pool || logged.values().any(|pool| pool.min_nodes < pool.max_nodes)
     }
 
     /// Empty if there is nothing to warn of.
@@ -115,7 +114,7 @@ impl OutputLossCheck {
         let Ok(Response::Nodes(nodes)) = shared.call(Request::ListNodes).await else {
             return String::new();
         };
-        let warning = if self.has_holder(&nodes) {
+        let warning = if self.has_holder(shared, &nodes) {
             ""
         } else {
             LOSS_WARNING
@@ -127,10 +126,12 @@ impl OutputLossCheck {
         warning.to_owned()
     }
 
-    fn has_holder(&self, nodes: &[NodeView]) -> bool {
+    fn has_holder(&self, shared: &MasterContext, nodes: &[NodeView]) -> bool {
+        let logged = shared.logged_pools.borrow().clone();
         let is_pooled = |node: &NodeView| {
             self.pools
                 .iter()
+                .chain(logged.keys())
                 .any(|pool| belongs_to_pool(pool, &node.spec))
         };
         let pooled = match nodes.iter().find(|node| is_pooled(node)) {
@@ -145,6 +146,13 @@ impl OutputLossCheck {
     }
 }
 
+/// A job that names its own output file, and moves no files, presumably has a shared file system.
+fn keeps_outputs_on_node(spec: &JobSpec) -> bool {
+    spec.setup.as_ref().is_none_or(|setup| {
+        setup.output.is_empty() || setup.upload.is_some() || !setup.download.is_empty()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -153,19 +161,11 @@ mod tests {
 
     #[test]
     fn loss_concerns_a_job_with_an_output_file_only_if_it_has_results() {
-        let mut check = OutputLossCheck {
-            applies: true,
-            saves_outputs: true,
-            pools: Vec::new(),
-            last: Mutex::default(),
-        };
         let mut spec = JobSpec::default();
-        assert!(check.concerns(&spec));
+        assert!(keeps_outputs_on_node(&spec));
         Arc::make_mut(spec.setup.get_or_insert_default()).output = "slurm-%j.out".into();
-        assert!(!check.concerns(&spec));
+        assert!(!keeps_outputs_on_node(&spec));
         Arc::make_mut(spec.setup.get_or_insert_default()).download = vec!["model".into()];
-        assert!(check.concerns(&spec));
-        check.applies = false;
-        assert!(!check.concerns(&spec));
+        assert!(keeps_outputs_on_node(&spec));
     }
 }

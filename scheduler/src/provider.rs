@@ -1,142 +1,222 @@
-//! Runs the operator's programs that launch and terminate pool nodes.
-//!
-//! A program gets `up` or `down` and the node's name as arguments, and `BERTH_POOL` and `BERTH_NODE` in its
-//! environment. Exit code 0 means success. Requests may be repeated, so it must be idempotent. `up` need not wait for
-//! the node, which registers by itself.
+//! Carries out the leader's calls to the providers of pools, and adds the join tokens, which the replica never sees.
+
+pub(crate) mod dry_run;
+mod script;
+#[cfg(test)]
+mod tests;
+mod up_down;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
-use berth_replica::{Input, ProviderRequest};
-use tokio::process::Command;
+use berth_ec2::{Ec2Client, Ec2Pool, JoinSettings};
+use berth_replica::{Input, PoolCall};
+use berth_state::pools::launch_id;
+use berth_types::pool::{
+    LaunchCall, PoolSpec, ProviderCall, ProviderError, ProviderErrorKind, ProviderReply,
+    from_micros,
+};
 use tokio::runtime::Handle;
 use tracing::{info, warn};
 
-use crate::config::PoolSettings;
-use crate::inbox::{InboxMessage, InboxSender};
+use crate::config::{MasterConfig, PoolSettings, ProviderBackend, ProviderScript};
+use crate::inbox::InboxMessage;
+use crate::shared::MasterContext;
 
-pub(crate) struct NodeProvider {
-    pools: BTreeMap<String, PoolSettings>,
-    inbox: InboxSender,
+/// An EC2 instance that has tried to join for this long powers off.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A shorter word may be part of a token by chance.
+const MIN_REDACTED_BYTES: usize = 12;
+
+type ProviderResult<T> = Result<T, ProviderError>;
+
+/// The providers of this master's configuration.
+pub(crate) struct NodeProviders {
+    named: BTreeMap<String, NamedProvider>,
+    up_down_pools: Vec<PoolSettings>,
     runtime: Handle,
 }
 
-impl NodeProvider {
+struct NamedProvider {
+    client: ProviderClient,
+    join_addresses: Vec<String>,
+}
+
+enum ProviderClient {
+    Ec2(Box<Ec2Client>),
+    Script(ProviderScript),
+}
+
+impl NodeProviders {
     /// Must be called within a tokio runtime.
-    pub(crate) fn new(pools: &[PoolSettings], inbox: InboxSender) -> Self {
-        let by_name = |pool: &PoolSettings| (pool.config.name.clone(), pool.clone());
-        Self {
-            pools: pools.iter().map(by_name).collect(),
-            inbox,
+    pub(crate) fn new(config: &MasterConfig) -> ProviderResult<Self> {
+        let mut named = BTreeMap::new();
+        for (name, settings) in &config.providers {
+            let client = match settings.backend.clone() {
+                ProviderBackend::Ec2(ec2) => ProviderClient::Ec2(Box::new(Ec2Client::new(ec2)?)),
+                ProviderBackend::Script(script) => ProviderClient::Script(script),
+            };
+            let join_addresses = settings.join_addresses.clone();
+            named.insert(
+                name.clone(),
+                NamedProvider {
+                    client,
+                    join_addresses,
+                },
+            );
+        }
+        Ok(Self {
+            named,
+            up_down_pools: config.pools.clone(),
             runtime: Handle::current(),
+        })
+    }
+
+    fn find(&self, name: &str) -> ProviderResult<&NamedProvider> {
+        let missing = || {
+            rejected(format!(
+                "the leader's scheduler.toml has no [providers.{name}]"
+            ))
+        };
+        self.named.get(name).ok_or_else(missing)
+    }
+}
+
+fn rejected(message: String) -> ProviderError {
+    ProviderError::new(ProviderErrorKind::Rejected, "", message)
+}
+
+fn unknown_outcome(message: String) -> ProviderError {
+    ProviderError::new(ProviderErrorKind::Unknown, "", message)
+}
+
+/// Starts a call of the replica, which always gets an answer.
+pub(crate) fn start_call(shared: &MasterContext, call: PoolCall) {
+    shared.providers.runtime.spawn(answer(shared.clone(), call));
+}
+
+async fn answer(shared: MasterContext, call: PoolCall) {
+    let result = execute(&shared, &call).await;
+    let pool = &call.pool;
+    match &result {
+        Ok(ProviderReply::Listing(_)) => {}
+        Ok(_) => info!(pool, call = ?call.call, "the provider command succeeded"),
+        Err(error) => warn!(pool, call = ?call.call, why = %error, "the provider command failed"),
+    }
+    let input = Input::ProviderAnswer {
+        id: call.id,
+        result,
+    };
+    shared.inbox.send(InboxMessage::Input(input)).await;
+}
+
+async fn execute(shared: &MasterContext, call: &PoolCall) -> ProviderResult<ProviderReply> {
+    if call.spec.has_up_down_scripts() {
+        let name = &call.pool;
+        let pools = &shared.providers.up_down_pools;
+        let Some(pool) = pools.iter().find(|pool| pool.config.name == *name) else {
+            return Err(rejected(format!(
+                "the leader's scheduler.toml has no `{name}` among its [[pools]]"
+            )));
+        };
+        return up_down::call(pool, &call.call).await;
+    }
+    let provider = shared.providers.find(&call.spec.provider)?;
+    let join = match &call.call {
+        ProviderCall::Launch(launch) => join_settings(shared, provider, launch),
+        _ => JoinSettings::default(),
+    };
+    let result = match &provider.client {
+        ProviderClient::Ec2(client) => call_ec2(client, call, &join).await,
+        ProviderClient::Script(script) => script::call(script, call, &join).await,
+    };
+    result.map_err(|error| ProviderError {
+        kind: error.kind,
+        code: redact_tokens(&error.code, &join.tokens),
+        message: redact_tokens(&error.message, &join.tokens),
+    })
+}
+
+/// The same for a repeated launch, also under another leader, since EC2 refuses a key whose parameters have changed.
+fn join_settings(
+    shared: &MasterContext,
+    provider: &NamedProvider,
+    launch: &LaunchCall,
+) -> JoinSettings {
+    let mut masters = provider.join_addresses.clone();
+    if masters.is_empty() {
+        masters.extend(
+            shared
+                .masters
+                .borrow()
+                .iter()
+                .map(|(_, info)| info.address.clone()),
+        );
+    }
+    let mut tokens = Vec::new();
+    if let Some(acceptor) = &shared.acceptor {
+        let id = launch_id(&launch.key);
+        for node in &launch.nodes {
+            tokens.push(acceptor.authority().launch_token(node, id));
         }
     }
-
-    /// Starts a request; its result arrives as [`Input::Provided`].
-    pub(crate) fn send(&self, pool: &str, node: String, request: ProviderRequest) {
-        let Some(settings) = self.pools.get(pool).cloned() else {
-            return;
-        };
-        let inbox = self.inbox.clone();
-        self.runtime.spawn(async move {
-            let pool = &settings.config.name;
-            let result = run(&settings, &node, request).await;
-            match &result {
-                Ok(()) => info!(pool, node, wanted = ?request, "the provider command succeeded"),
-                Err(reason) => warn!(pool, node, wanted = ?request, why = reason, "the provider command failed"),
-            }
-            let ok = result.is_ok();
-            let input = Input::Provided { node, request, ok };
-            inbox.send(InboxMessage::Input(input)).await;
-        });
+    JoinSettings {
+        masters,
+        tokens,
+        timeout: JOIN_TIMEOUT,
     }
 }
 
-async fn run(pool: &PoolSettings, node: &str, request: ProviderRequest) -> Result<(), String> {
-    let (program, action) = match request {
-        ProviderRequest::Bring => (&pool.scale_up, "up"),
-        ProviderRequest::TakeAway => (&pool.scale_down, "down"),
-    };
-    let mut command = Command::new(program);
-    command
-        .args([action, node])
-        .env("BERTH_POOL", &pool.config.name)
-        .env("BERTH_NODE", node);
-    // `up` may leave the new node's processes running.
-    let subprocess = Subprocess {
-        timeout: pool.timeout,
-        input: &[],
-        stdout: StdoutMode::Discard,
-        kill_group: false,
-    };
-    let finished = subprocess.run(command).await;
-    let stderr = String::from_utf8_lossy(&finished.stderr);
-    let last_line = stderr.trim().lines().last().unwrap_or("no error output");
-    match finished.status {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{status}: {last_line}")),
-        Err(SubprocessError::Io(error)) => Err(format!("{}: {error}", program.display())),
-        Err(_) => Err(format!("took longer than {:?}", pool.timeout)),
+/// Every user can read a provider's error, which may quote its request. Output that was cut short has part of a token.
+fn redact_tokens(text: &str, tokens: &[String]) -> String {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
+    let mut redacted = String::new();
+    for piece in text.split_inclusive(is_separator) {
+        let word = piece.trim_end_matches(is_separator);
+        let is_secret =
+            word.len() >= MIN_REDACTED_BYTES && tokens.iter().any(|token| token.contains(word));
+        redacted += if is_secret { "[hidden]" } else { word };
+        redacted += &piece[word.len()..];
+    }
+    redacted
+}
+
+/// The highest bid per hour, for a spot launch with a known price.
+fn spot_cap(spec: &PoolSpec, launch: &LaunchCall) -> Option<f64> {
+    let offering = &launch.offering;
+    if !offering.is_spot() {
+        return None;
+    }
+    spec.price_of(&offering.instance_type, offering.capacity_type)
+        .map(from_micros)
+}
+
+fn ec2_pool(call: &PoolCall) -> Ec2Pool {
+    Ec2Pool {
+        cluster: call.cluster_tag.clone(),
+        name: call.pool.clone(),
+        launch_template: call.spec.launch_template.clone(),
+        instance_types: call.spec.instance_types.clone(),
+        subnets: call.spec.subnets.clone(),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-    use std::time::Duration;
-
-    use berth_replica::PoolConfig;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn provider_gets_arguments_and_may_leave_background_processes() {
-        let dir = tempfile::tempdir().unwrap();
-        let program = dir.path().join("scale");
-        let text = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
-                    echo \"$1 $2 $BERTH_POOL $BERTH_NODE\" >> said\n\
-                    case $2 in\n\
-                    big-0) sleep 30 & ;;\n\
-                    big-1) echo no capacity >&2; exit 3 ;;\n\
-                    *) sleep 30 ;;\n\
-                    esac\n";
-        std::fs::write(&program, text).unwrap();
-        let mode = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(&program, mode).unwrap();
-        let mut pool = PoolSettings {
-            config: PoolConfig {
-                name: "big".to_owned(),
-                node: Default::default(),
-                min_nodes: 0,
-                max_nodes: 3,
-                boot_ms: 1,
-                price_per_hour: 1.0,
-            },
-            scale_up: program.clone(),
-            scale_down: program,
-            timeout: Duration::from_secs(20),
-        };
-
-        // A process left in the background does not delay the result.
-        assert_eq!(run(&pool, "big-0", ProviderRequest::Bring).await, Ok(()));
-
-        // A failure is reported with the last line of standard error.
-        let refused = run(&pool, "big-1", ProviderRequest::Bring).await;
-        assert_eq!(refused, Err("exit status: 3: no capacity".to_owned()));
-
-        // A program that hangs times out.
-        pool.timeout = Duration::from_millis(200);
-        let late = run(&pool, "big-2", ProviderRequest::TakeAway).await;
-        assert_eq!(late, Err("took longer than 200ms".to_owned()));
-        let calls = std::fs::read_to_string(dir.path().join("said")).unwrap();
-        assert_eq!(
-            calls,
-            "up big-0 big big-0\nup big-1 big big-1\ndown big-2 big big-2\n"
-        );
-
-        // A missing program is named in the error.
-        pool.scale_up = "/does/not/exist".into();
-        let missing = run(&pool, "big-0", ProviderRequest::Bring).await;
-        assert!(missing.is_err_and(|reason| reason.contains("/does/not/exist")));
-    }
+async fn call_ec2(
+    client: &Ec2Client,
+    call: &PoolCall,
+    join: &JoinSettings,
+) -> ProviderResult<ProviderReply> {
+    let pool = ec2_pool(call);
+    Ok(match &call.call {
+        ProviderCall::Describe => ProviderReply::Catalogue(client.describe(&pool).await?),
+        ProviderCall::Launch(launch) => {
+            let cap = spot_cap(&call.spec, launch);
+            ProviderReply::Launched(client.launch(&pool, launch, join, cap).await?)
+        }
+        ProviderCall::List => ProviderReply::Listing(client.list(&pool).await?),
+        ProviderCall::Terminate(targets) => {
+            client.terminate(targets).await?;
+            ProviderReply::Terminated
+        }
+    })
 }

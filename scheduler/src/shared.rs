@@ -1,5 +1,6 @@
 //! The context that a master's gRPC services and background tasks share.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -10,6 +11,7 @@ use berth_raft_store::HistoryStore;
 use berth_replica::ClockReport;
 use berth_state::State;
 use berth_tls::{LeafCert, MasterAcceptor, MasterDialler, SealingKeys, TlsError};
+use berth_types::pool::PoolSpec;
 use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -20,6 +22,7 @@ use crate::inbox::{CallReply, InboxMessage, InboxSender, stopping_error};
 use crate::object_store::MasterStores;
 use crate::outage::OutageDetector;
 use crate::outputs::OutputLossCheck;
+use crate::provider::NodeProviders;
 use crate::readers::ReaderPools;
 use crate::service::{access, response_error};
 use crate::sessions::AgentSessions;
@@ -75,6 +78,9 @@ pub(crate) struct MasterContext {
     pub(crate) user_config: Arc<UsersConfig>,
     pub(crate) notifications: Arc<NotificationConfig>,
     pub(crate) object_store: Arc<ObjectStoreConfig>,
+    pub(crate) providers: Arc<NodeProviders>,
+    /// The pools that the log knows, including removed ones that still have nodes.
+    pub(crate) logged_pools: watch::Sender<BTreeMap<String, Arc<PoolSpec>>>,
     pub(crate) stores: Arc<MasterStores>,
     pub(crate) hook: Option<Arc<SubmitHookRunner>>,
     /// Looks up users' Unix groups.

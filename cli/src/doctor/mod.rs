@@ -5,6 +5,7 @@
 
 mod cluster;
 mod jobs;
+mod pools;
 
 use std::process::Command;
 
@@ -27,7 +28,7 @@ const MAX_HOSTLIST_NODES: usize = 1_000;
 /// The location of findings that concern no single node.
 const CLUSTER: &str = "cluster";
 
-/// Findings, each with its location: a node or the cluster.
+/// Findings, each with its location: a node, a pool or the cluster.
 type LocatedFindings = Vec<(String, Diagnosis)>;
 
 fn with_location(location: &str, diagnoses: Vec<Diagnosis>) -> LocatedFindings {
@@ -113,11 +114,18 @@ async fn check_cluster(
     })?;
     let masters = client.masters().await?;
     let mut findings = with_location(CLUSTER, cluster::check_masters(&masters, &status.alarm));
+    let providers = pools::check_providers(&client).await;
+    let has_pools = !providers.is_empty();
+    findings.extend(providers);
 
     let mut nodes = client.nodes().await?;
     let selected = selected_names(&args.nodes, &nodes)?;
     nodes.retain(|node| selected.is_empty() || selected.contains(&node.spec.name));
-    if nodes.is_empty() {
+    if nodes.is_empty() && has_pools {
+        let fix = "submit a job, and run `berth doctor` again once its node is up";
+        let diagnosis = Diagnosis::new("nodes", DiagnosisStatus::Untested, "none is running", fix);
+        findings.push((CLUSTER.to_owned(), diagnosis));
+    } else if nodes.is_empty() {
         let fix = "start berth-agent on one, and read its log";
         let diagnosis = Diagnosis::new("nodes", DiagnosisStatus::Failed, "none has joined", fix);
         findings.push((CLUSTER.to_owned(), diagnosis));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_api::{MasterView, StatusView};
 use berth_proto::v1::cluster_client::ClusterClient;
-use berth_proto::{MAX_RESPONSE_BYTES, rpc, v1};
+use berth_proto::{MAX_RESPONSE_BYTES, from_status, rpc, v1};
 use berth_types::{CertIdentity, CertificateView, ClusterEvent, ErrorKind, GoodputReport};
 use futures_util::future::BoxFuture;
 use tonic::Streaming;
@@ -112,6 +112,25 @@ impl Client {
     /// Streams a snapshot of the replicated state.
     pub fn snapshot(&self) -> BoxFuture<'_, Result<Streaming<v1::SnapshotChunk>, Error>> {
         self.call(|c| async move { cluster_stub(c).snapshot(v1::SnapshotRequest {}).await })
+    }
+
+    /// Has the leader try each pool's provider. Only the providers' own timeouts limit the wait.
+    pub async fn check_providers(&self) -> Result<Vec<v1::ProviderCheck>, Error> {
+        let call = self.call(|c| async move {
+            cluster_stub(c)
+                .check_providers(v1::CheckProvidersRequest {})
+                .await
+        });
+        let mut stream: Streaming<v1::ProviderCheck> = call.await?;
+        let mut checks = Vec::new();
+        while let Some(check) = stream
+            .message()
+            .await
+            .map_err(|status| from_status(&status))?
+        {
+            checks.push(check);
+        }
+        Ok(checks)
     }
 
     /// Returns a page of events, and the sequence number at which the next page starts.

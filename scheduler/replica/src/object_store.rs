@@ -24,13 +24,13 @@ pub struct SiteStore {
     pub retention_ms: u64,
     /// The nodes that get its keys: names, or prefixes followed by `*`.
     pub trusted_nodes: Vec<String>,
-    /// The nodes that these pools launch get them too.
+    /// The `[[pools]]` tables. Their nodes get the keys too, as do those of the pools in the log.
     pub trusted_pools: Vec<String>,
 }
 
 impl SiteStore {
     /// Only the name counts, which a certificate proves. An agent chooses its own users and labels, the pool's included.
-    fn trusts(&self, node: &str) -> bool {
+    fn trusts<'a>(&self, node: &str, logged_pools: impl IntoIterator<Item = &'a String>) -> bool {
         let is_match = |pattern: &String| match pattern.strip_suffix('*') {
             Some(prefix) => node.starts_with(prefix),
             None => pattern == node,
@@ -39,6 +39,9 @@ impl SiteStore {
             || self
                 .trusted_pools
                 .iter()
+                .any(|pool| is_pool_node_name(pool, node))
+            || logged_pools
+                .into_iter()
                 .any(|pool| is_pool_node_name(pool, node))
     }
 
@@ -183,12 +186,18 @@ fn expanded_dir(state: &State, job: &Job) -> String {
 }
 
 /// True if the node may be given the keys of `access`.
-pub fn may_use_store(site: Option<&SiteStore>, node: &NodeSpec, access: &StoreAccess) -> bool {
+pub fn may_use_store<'a>(
+    site: Option<&SiteStore>,
+    logged_pools: impl IntoIterator<Item = &'a String>,
+    node: &NodeSpec,
+    access: &StoreAccess,
+) -> bool {
     let users = &node.admission.users;
     let is_entitled = match access.owner {
         StoreOwner::User => users.is_empty() || users.contains(&access.user),
         StoreOwner::Site => {
-            *users != [PODS_ONLY_USER] && site.is_some_and(|site| site.trusts(&node.name))
+            *users != [PODS_ONLY_USER]
+                && site.is_some_and(|site| site.trusts(&node.name, logged_pools))
         }
     };
     node.admission.capabilities.object_store && is_entitled
@@ -315,12 +324,15 @@ mod tests {
 
     #[test]
     fn site_keys_go_by_a_nodes_name_whatever_its_agent_reports() {
+        let pools = ["rented".to_owned()];
         let gets_keys =
-            |node: &NodeSpec| may_use_store(Some(&site()), node, &StoreAccess::site("ada"));
+            |node: &NodeSpec| may_use_store(Some(&site()), &pools, node, &StoreAccess::site("ada"));
         for (name, expected) in [
             ("head", true),
             ("gpu-07", true),
             ("burst-3", true),
+            ("rented-0", true),
+            ("rented-desk", false),
             ("desk", false),
             ("head2", false),
             ("my-gpu-07", false),
@@ -340,13 +352,13 @@ mod tests {
     fn user_keys_go_to_current_agents_that_accept_the_user() {
         let access = user_access(&job_of_ada(), &url("s3://lab"), []);
         let mut node = node("desk");
-        assert!(may_use_store(None, &node, &access));
+        assert!(may_use_store(None, [], &node, &access));
         node.admission.users.push("eve".into());
-        assert!(!may_use_store(None, &node, &access));
+        assert!(!may_use_store(None, [], &node, &access));
         node.admission.users.push("ada".into());
-        assert!(may_use_store(None, &node, &access));
+        assert!(may_use_store(None, [], &node, &access));
         node.admission.capabilities.object_store = false;
-        assert!(!may_use_store(None, &node, &access));
+        assert!(!may_use_store(None, [], &node, &access));
     }
 
     #[test]

@@ -7,16 +7,14 @@ use std::time::Duration;
 use berth_config::ConfigSection;
 use berth_planner::policy::POOL_LABEL;
 use berth_replica::PoolConfig;
-use berth_types::{AgentCapabilities, GpuInfo, NodeSpec};
+use berth_types::NodeSpec;
+use berth_types::pool::InstanceShape;
 
-use super::{DURATION_RANGE, MasterConfig};
+use super::DURATION_RANGE;
 
 const DEFAULT_PROVIDER_TIMEOUT: Duration = Duration::from_secs(300);
 const DEFAULT_BOOT_TIME: Duration = Duration::from_secs(180);
 const MAX_GPUS_PER_NODE: u64 = 64;
-/// The port range that is assumed for a node until one has registered.
-const ASSUMED_FIRST_PORT: u16 = 20_000;
-const ASSUMED_PORT_COUNT: u16 = 1_000;
 
 /// A pool with its provider.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,34 +44,20 @@ pub(super) fn read(sections: Vec<ConfigSection<'_>>) -> Vec<PoolSettings> {
     pools
 }
 
-/// Checks that a pool of variable size has an autoscaling policy, without which it would never grow.
-pub(super) fn check_policy(config: &MasterConfig, root: &ConfigSection<'_>) {
-    let policy = &config.policy;
-    let mut pools = config.pools.iter().map(|pool| &pool.config);
-    let elastic = pools.find(|pool| pool.min_nodes < pool.max_nodes);
-    if let Some(pool) = elastic
-        // An invalid policy name has been replaced by the default, and is already reported.
-        && !root.has_error("policy")
-        && !berth_baselines::sizes_pools(policy)
-    {
-        let name = &pool.name;
-        let max = pool.max_nodes;
-        let message = format!("`{policy}` never asks for nodes of pool `{name}`");
-        let hint = format!(
-            "write `autoscale+{policy}`, or `min_nodes = {max}` there to always have all of them"
-        );
-        root.add_error("policy", message, hint);
-    }
-}
-
 fn node_count(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn read_program(section: &mut ConfigSection<'_>, key: &'static str) -> Option<PathBuf> {
+pub(super) fn read_timeout(section: &mut ConfigSection<'_>) -> Duration {
+    section
+        .duration_within("timeout", DURATION_RANGE)
+        .unwrap_or(DEFAULT_PROVIDER_TIMEOUT)
+}
+
+pub(super) fn read_program(section: &mut ConfigSection<'_>, key: &'static str) -> Option<PathBuf> {
     let path = PathBuf::from(section.required(key, "set it", ConfigSection::non_empty_text)?);
     if !path.is_absolute() {
-        let hint = "such as /etc/berth/scale-up";
+        let hint = "such as /etc/berth/provider";
         section.add_error(key, "is not an absolute path", hint);
     }
     Some(path)
@@ -96,9 +80,7 @@ fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
     let boot = section
         .duration_within("boot_time", DURATION_RANGE)
         .unwrap_or(DEFAULT_BOOT_TIME);
-    let timeout = section
-        .duration_within("timeout", DURATION_RANGE)
-        .unwrap_or(DEFAULT_PROVIDER_TIMEOUT);
+    let timeout = read_timeout(section);
     let price_per_hour = section.number("price_per_hour", 0.0..=f64::MAX);
     let mut node = read_node_template(section);
 
@@ -132,28 +114,12 @@ fn read_node_template(section: &mut ConfigSection<'_>) -> NodeSpec {
     if gpus > 0 && model.is_none() {
         section.add_error("gpu", "missing", "say which GPU, as `berth nodes` shows it");
     }
-    let gpu = |number: u64| GpuInfo {
-        uuid: number.to_string(),
-        model: model.clone().unwrap_or_default(),
-        mem_bytes: gpu_mem_bytes,
-        nvlink_group: 0,
-        numa: 0,
-    };
-    let mut node = NodeSpec {
+    let shape = InstanceShape {
+        gpus: u32::try_from(gpus).unwrap_or(u32::MAX),
+        gpu_model: model.unwrap_or_default(),
+        gpu_mem_bytes,
         millicpu: u32::try_from(cpus.unwrap_or(0).saturating_mul(1_000)).unwrap_or(u32::MAX),
         mem_bytes: mem_bytes.unwrap_or(0),
-        gpus: (0..gpus).map(gpu).collect(),
-        port_first: ASSUMED_FIRST_PORT,
-        port_count: ASSUMED_PORT_COUNT,
-        ..NodeSpec::default()
     };
-    // What every agent of this release has, until one of the pool's nodes has registered.
-    node.admission.capabilities = AgentCapabilities {
-        files: true,
-        services: true,
-        object_store: true,
-        s3_datasets: true,
-        ..AgentCapabilities::default()
-    };
-    node
+    shape.node_template()
 }

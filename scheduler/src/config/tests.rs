@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use berth_types::pool::ProviderKind;
 use berth_types::{MasterId, StoreCredentials};
 
 use super::{ConfigError, LogFormat, MasterConfig};
@@ -95,7 +96,7 @@ fn pools_are_read_with_their_programs() {
     assert_eq!(big.config.node.gpus.len(), 2);
     assert_eq!(big.config.node.millicpu, 8_000);
     let offered = big.config.node.admission.capabilities;
-    assert!(offered.files && offered.services && offered.s3_datasets && !offered.datasets);
+    assert!(offered.files && offered.services && offered.scripts && offered.images);
     assert_eq!(
         config.replica_config(PROPOSER, CLUSTER_ID).pools,
         std::slice::from_ref(&big.config)
@@ -110,16 +111,52 @@ fn pools_are_read_with_their_programs() {
         ["pools[0].scale_up", "pools[0].max_nodes", "pools[2].name"]
     );
 
-    // Only a pool of variable size needs an autoscaling policy.
-    let expected = "`fifo` never asks for nodes of pool `big`; \
-                   write `autoscale+fifo`, or `min_nodes = 4` there to always have all of them";
-    let errors = validation_errors(&format!("{VALID}\n{pool}"));
-    assert_eq!(errors, [("policy".to_owned(), expected.to_owned())]);
-    // An unknown policy is not reported a second time for the pool.
-    let unknown = validation_errors(&format!("policy = 'fifi'\n{VALID}\n{pool}"));
-    assert_eq!(unknown.len(), 1, "{unknown:?}");
-    let fixed_size = pool.replace("max_nodes = 4", "max_nodes = 4\nmin_nodes = 4");
-    assert!(parse(&format!("{VALID}\n{fixed_size}")).is_ok());
+    // The default policy sizes pools too.
+    assert!(parse(&format!("{VALID}\n{pool}")).is_ok());
+}
+
+const EC2: &str = "type = 'ec2'\nregion = 'eu-west-1'\ncredentials_file = '/keys'\n\
+                   endpoint = 'http://127.0.0.1:1'\nmetadata_endpoint = 'http://127.0.0.1:2'\n";
+const SCRIPT: &str = "type = 'script'\nprogram = '/provider'\n";
+
+#[test]
+fn providers_reach_the_replica_with_their_kind_and_timeout() {
+    let text = format!("{VALID}[providers.aws]\n{EC2}[providers.own]\n{SCRIPT}timeout = '7s'");
+    let providers = parse(&text)
+        .unwrap()
+        .replica_config(PROPOSER, CLUSTER_ID)
+        .providers;
+    assert_eq!(providers["aws"].kind, ProviderKind::Ec2);
+    assert_eq!(providers["own"].kind, ProviderKind::Script);
+    assert_eq!(providers["own"].timeout_ms, 7_000);
+}
+
+#[test]
+fn provider_errors_name_their_key() {
+    for (keys, field) in [
+        (SCRIPT.replace("type = 'script'", ""), "type"),
+        (SCRIPT.replace("script", "gce"), "type"),
+        (SCRIPT.replace('/', ""), "program"),
+        (format!("{SCRIPT}region = 'a'"), "region"),
+        (
+            format!("{SCRIPT}join_addresses = ['no address']"),
+            "join_addresses[0]",
+        ),
+        (EC2.replace("eu-west-1", "EU West"), "region"),
+        (EC2.replace("http://127.0.0.1:1", "no URL"), "endpoint"),
+        (
+            EC2.replace("http://127.0.0.1:2", "no URL"),
+            "metadata_endpoint",
+        ),
+        (
+            EC2.replace("credentials_file = '/keys'", ""),
+            "credentials_file",
+        ),
+        (format!("{EC2}instance_role = true"), "instance_role"),
+    ] {
+        let fields = invalid_fields(&format!("{VALID}[providers.p]\n{keys}"));
+        assert_eq!(fields, [format!("providers.p.{field}")], "{keys}");
+    }
 }
 
 #[test]

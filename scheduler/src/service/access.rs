@@ -108,6 +108,7 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Cluster/AddMaster", ADMIN),
     ("/berth.v1.Cluster/RemoveMaster", ADMIN),
     ("/berth.v1.Cluster/Snapshot", ADMIN_AND_MASTER),
+    ("/berth.v1.Cluster/CheckProviders", ADMIN_AND_MASTER),
     ("/berth.v1.Cluster/Events", VIEWER),
     ("/berth.v1.Cluster/Report", VIEWER),
     // The handler checks that a node acts only as itself.

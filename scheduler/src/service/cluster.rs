@@ -3,10 +3,12 @@
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::{CHUNK_BYTES, channel, to_status, v1};
 use berth_types::{ApiError, MasterId, ValidationError};
+use futures_util::{StreamExt, stream};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{ResponseStream, backup, forwarded, no_leader};
+use crate::provider::dry_run;
 use crate::shared::MasterContext;
 
 pub(super) struct ClusterService(pub(super) MasterContext);
@@ -85,6 +87,28 @@ impl v1::cluster_server::Cluster for ClusterService {
         }
         let chunks = backup::backup(&self.0).await.map_err(|e| to_status(&e))?;
         Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
+    }
+
+    type CheckProvidersStream = ResponseStream<v1::ProviderCheck>;
+
+    /// A stream, since clients give up on a unary call sooner than a provider may answer.
+    async fn check_providers(
+        &self,
+        request: Request<v1::CheckProvidersRequest>,
+    ) -> Result<Response<Self::CheckProvidersStream>, Status> {
+        if let Some(leader) = self.0.forward_target(&request)? {
+            let channel = self.0.dialler.connect_lazy(&leader.address);
+            let mut client = ClusterClient::new(channel.map_err(|_| no_leader())?);
+            let checks = client
+                .check_providers(forwarded(v1::CheckProvidersRequest {}))
+                .await?;
+            return Ok(Response::new(Box::pin(checks.into_inner())));
+        }
+        let state = self.0.current_state().await.map_err(|e| to_status(&e))?;
+        let checks = stream::once(dry_run::check_all(self.0.providers.clone(), state));
+        Ok(Response::new(Box::pin(
+            checks.flat_map(stream::iter).map(Ok::<_, Status>),
+        )))
     }
 
     async fn events(

@@ -56,8 +56,18 @@ impl SessionStores {
         directive.site_store = self.changed_site_store(shared).map(Box::new);
     }
 
+    fn may_use(&self, shared: &MasterContext, access: &StoreAccess) -> bool {
+        let pools = shared.logged_pools.borrow();
+        may_use_store(
+            shared.object_store.site.as_ref(),
+            pools.keys(),
+            &self.node,
+            access,
+        )
+    }
+
     fn unseal_or_deny(&self, shared: &MasterContext, access: &mut StoreAccess) {
-        if !may_use_store(shared.object_store.site.as_ref(), &self.node, access) {
+        if !self.may_use(shared, access) {
             access.deny(
                 "the node gets no keys for this store, since its agent is too old, or it is not in `object_store.trusted_nodes`"
                     .to_owned(),
@@ -74,7 +84,7 @@ impl SessionStores {
         let site = shared.object_store.site.as_ref()?;
         let mut access = StoreAccess::site("");
         let now = Instant::now();
-        if now < self.site_due || !may_use_store(Some(site), &self.node, &access) {
+        if now < self.site_due || !self.may_use(shared, &access) {
             return None;
         }
         self.site_due = now + SITE_REFRESH;

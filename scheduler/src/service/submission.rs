@@ -68,8 +68,7 @@ pub(super) async fn submit_job(
         }
     }
 
-    let may_lose_output =
-        matches!(&call, ApiRequest::Submit { spec, .. } if shared.output_loss.concerns(spec));
+    let may_lose_output = matches!(&call, ApiRequest::Submit { spec, .. } if shared.output_loss.concerns(shared, spec));
     let response = match resolved {
         Ok(()) => admission::submit(shared, call, is_admin(caller)).await?,
         Err(error) => admission::refuse_unless_accepted(shared, &call, error).await?,
@@ -105,7 +104,7 @@ pub(super) async fn submit_workflow(
     let may_lose_output = workflow
         .jobs
         .iter()
-        .any(|job| shared.output_loss.concerns(&job.spec));
+        .any(|job| shared.output_loss.concerns(shared, &job.spec));
     let call = ApiRequest::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),

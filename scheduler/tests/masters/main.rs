@@ -8,6 +8,7 @@ mod keys;
 mod metrics;
 mod one_master;
 mod policies;
+mod providers;
 mod rejections;
 mod released;
 mod roles;

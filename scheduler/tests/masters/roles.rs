@@ -85,6 +85,7 @@ const ALLOWED_ROLES: &[(&str, &str)] = &[
     ("/berth.v1.Cluster/AddMaster", "a"),
     ("/berth.v1.Cluster/RemoveMaster", "a"),
     ("/berth.v1.Cluster/Snapshot", "am"),
+    ("/berth.v1.Cluster/CheckProviders", "am"),
     ("/berth.v1.Cluster/Events", "asvp"),
     ("/berth.v1.Cluster/Report", "asvp"),
     ("/berth.v1.Agents/Session", "n"),

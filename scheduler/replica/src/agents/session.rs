@@ -285,7 +285,12 @@ impl Leader<'_> {
         let mut spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
         if let Some(site) = &self.config.site_store
             && spec.admission.capabilities.object_store
-            && !may_use_store(Some(site), &spec, &StoreAccess::site(""))
+            && !may_use_store(
+                Some(site),
+                self.state.pool_names(),
+                &spec,
+                &StoreAccess::site(""),
+            )
         {
             Arc::make_mut(&mut spec).admission.untrusted = true;
         }

@@ -111,7 +111,7 @@ impl Leader<'_> {
             && let Some(session) = self.agents.sessions.get(&session)
         {
             let dir = store_location(self.state, site, &job.spec, url);
-            if may_use_store(site, &session.spec, &dir.access) {
+            if may_use_store(site, self.state.pool_names(), &session.spec, &dir.access) {
                 let update = StoreUpdate::Open(dir.url);
                 self.proposals.push(Command::UpdateStore(id, update), None);
             }

@@ -123,7 +123,9 @@ impl LaunchBuilder<'_> {
 
     fn may_use(&self, node: NodeId, access: &StoreAccess) -> bool {
         let node = self.state.nodes.get(&node);
-        node.is_some_and(|node| may_use_store(self.site, &node.spec, access))
+        node.is_some_and(|node| {
+            may_use_store(self.site, self.state.pool_names(), &node.spec, access)
+        })
     }
 
     fn durable_copy(&self, job: &Job, key: CheckpointKey) -> Option<DurableCopy> {

@@ -98,7 +98,13 @@ impl Leader<'_> {
 
     fn begin_save(&mut self, node: &Node, mut tried: BTreeSet<NodeId>) -> OutputSave {
         let site = self.config.site_store.as_ref();
-        let has_store = site.is_some() && may_use_store(site, &node.spec, &StoreAccess::site(""));
+        let has_store = site.is_some()
+            && may_use_store(
+                site,
+                self.state.pool_names(),
+                &node.spec,
+                &StoreAccess::site(""),
+            );
         let holder = if has_store {
             None
         } else {

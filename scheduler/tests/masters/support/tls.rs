@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use berth_proto::v1::StatusRequest;
 use berth_proto::v1::cluster_client::ClusterClient;
+use berth_scheduler::MasterConfig;
 use berth_tls::{CertAuthority, MasterDialler, lifetime_ms, now_ms, save_identity};
 use berth_types::{AccessRole, CertIdentity};
 use tonic::transport::Channel;
@@ -20,6 +21,10 @@ pub(crate) struct TlsCluster {
 impl TlsCluster {
     /// Starts `n` masters, and waits for a leader.
     pub(crate) async fn start(n: usize) -> TlsCluster {
+        Self::start_with(n, |_| {}).await
+    }
+
+    pub(crate) async fn start_with(n: usize, configure: impl Fn(&mut MasterConfig)) -> TlsCluster {
         let dir = tempfile::tempdir().unwrap();
         let tls_dir = dir.path().join("authority");
         let generated = CertAuthority::generate(now_ms()).unwrap();
@@ -28,6 +33,7 @@ impl TlsCluster {
         let mut masters = Vec::new();
         for mut config in configs(dir.path(), &free_ports(n)) {
             config.tls_dir = Some(tls_dir.clone());
+            configure(&mut config);
             masters.push(RunningMaster::start(&config).await);
         }
         let cluster = TlsCluster {

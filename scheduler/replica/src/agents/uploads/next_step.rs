@@ -190,6 +190,8 @@ impl Leader<'_> {
         let has_failed =
             progress.checkpoint == Some(checkpoint) && progress.failed_nodes.contains(&id);
         let site = self.config.site_store.as_ref();
-        !node.lost && !has_failed && may_use_store(site, &node.spec, access)
+        !node.lost
+            && !has_failed
+            && may_use_store(site, self.state.pool_names(), &node.spec, access)
     }
 }

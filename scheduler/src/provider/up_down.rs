@@ -1,0 +1,72 @@
+//! The programs of a `[[pools]]` table, which get `up NODE` or `down NODE`, and answer with their exit code.
+
+use std::path::Path;
+
+use berth_host::subprocess::{StdoutMode, Subprocess};
+use berth_types::pool::{InstanceState, ProviderCall, ProviderInstance, ProviderReply};
+use futures_util::future::join_all;
+use tokio::process::Command;
+
+use super::script::check_exit;
+use super::{ProviderResult, rejected, unknown_outcome};
+use crate::config::PoolSettings;
+
+pub(super) async fn call(
+    pool: &PoolSettings,
+    call: &ProviderCall,
+) -> ProviderResult<ProviderReply> {
+    match call {
+        ProviderCall::Launch(launch) => {
+            run_for_each(pool, &pool.scale_up, "up", &launch.nodes).await?;
+            let instances = (0..)
+                .take(launch.nodes.len())
+                .map(|index| ProviderInstance {
+                    id: String::new(),
+                    launch_key: launch.key.clone(),
+                    index,
+                    state: InstanceState::Running,
+                });
+            Ok(ProviderReply::Launched(instances.collect()))
+        }
+        ProviderCall::Terminate(targets) => {
+            let nodes: Vec<String> = targets.iter().map(|target| target.node.clone()).collect();
+            run_for_each(pool, &pool.scale_down, "down", &nodes).await?;
+            Ok(ProviderReply::Terminated)
+        }
+        ProviderCall::Describe | ProviderCall::List => Err(rejected(
+            "the programs of [[pools]] know only `up` and `down`".to_owned(),
+        )),
+    }
+}
+
+/// Waits for all even after a failure, so that no `down` overtakes an `up`.
+async fn run_for_each(
+    pool: &PoolSettings,
+    program: &Path,
+    action: &str,
+    nodes: &[String],
+) -> ProviderResult<()> {
+    // `up` may leave the new node's processes running.
+    let subprocess = Subprocess {
+        timeout: pool.timeout,
+        input: &[],
+        stdout: StdoutMode::Discard,
+        kill_group: false,
+    };
+    let mut runs = Vec::new();
+    for node in nodes {
+        let mut command = Command::new(program);
+        command
+            .arg(action)
+            .arg(node)
+            .env("BERTH_POOL", &pool.config.name)
+            .env("BERTH_NODE", node);
+        runs.push(subprocess.run(command));
+    }
+    for output in join_all(runs).await {
+        // Even if this one never started, the others may have.
+        check_exit(&output, program, pool.timeout)
+            .map_err(|error| unknown_outcome(error.message))?;
+    }
+    Ok(())
+}
