@@ -45,7 +45,7 @@ pub(crate) enum SiteCommand {
         #[command(subcommand)]
         action: Option<QosAction>,
     },
-    /// Export, compare or apply all queues, teams and QOS as one file
+    /// Export, compare or apply all queues, teams, QOS and pools as one file
     #[command(subcommand)]
     Config(ConfigAction),
 }
@@ -182,7 +182,7 @@ settings!(QueueSettings {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigAction {
-    /// Print the cluster's queues, teams and QOS as a site file
+    /// Print the cluster's queues, teams, QOS and pools as a site file
     Export,
     /// Validate a site file without a cluster
     Check {

@@ -130,7 +130,7 @@ async fn check_cluster(
         let diagnosis = Diagnosis::new("nodes", DiagnosisStatus::Failed, "none has joined", fix);
         findings.push((CLUSTER.to_owned(), diagnosis));
     }
-    for node in &nodes {
+    for node in nodes.iter().filter(|node| !node.is_terminated) {
         findings.extend(with_location(&node.spec.name, cluster::check_node(node)));
     }
 

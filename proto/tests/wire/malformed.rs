@@ -74,6 +74,8 @@ fn job_filter_errors_name_the_field() {
 fn node_requests_need_a_name() {
     assert_rejected(v1::GetNodeRequest::default(), "name");
     assert_rejected(v1::DrainRequest::default(), "name");
+    assert_rejected(v1::PausePoolRequest::default(), "name");
+    assert_rejected(v1::ResumePoolRequest::default(), "name");
     assert_rejected(v1::FenceRequest::default(), "name");
 }
 
@@ -207,6 +209,8 @@ fn convert_all(bytes: &[u8]) {
     convert::<v1::ListJobsRequest, Request>(bytes);
     convert::<v1::AddMasterRequest, Request>(bytes);
     convert::<v1::DrainRequest, Request>(bytes);
+    convert::<v1::PausePoolRequest, Request>(bytes);
+    convert::<v1::Pool, berth_api::pools::PoolView>(bytes);
     convert::<v1::EventsRequest, Request>(bytes);
     convert::<v1::SetQueueRequest, Request>(bytes);
     convert::<v1::Queue, QueueView>(bytes);

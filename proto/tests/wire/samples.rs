@@ -40,6 +40,7 @@ fn preserved_range(owner: &str, member: &str) -> RangeInclusive<u64> {
         // These fields are not sent.
         ("JobSpec", "clearance")
         | ("GroupSpec", "needs")
+        | ("PoolInstance", "was_listed" | "has_worked")
         | ("JobPods", "owner_result" | "may_resume")
         | ("CheckpointInheritance", "checkpoints")
         | ("NodeAdmission", "pod_selectors" | "untrusted")

@@ -61,15 +61,11 @@ pub(super) fn node_tiles(
         }
     }
 
-    let is_terminated = state.is_terminated(node);
-    if is_terminated {
-        gpus.clear();
-    }
     let label = match node.state() {
         NodeState::Ready if node.quarantined => "quarantined",
         NodeState::Ready => "ready",
         NodeState::Draining => "draining",
-        NodeState::Lost if is_terminated => "terminated",
+        NodeState::Lost if state.is_terminated(node) => "terminated",
         NodeState::Lost => "lost",
     };
     let model = node.spec.gpus.first().map(|gpu| gpu.model.clone());
