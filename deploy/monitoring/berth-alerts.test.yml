@@ -181,3 +181,27 @@ tests:
             exp_annotations:
               summary: Team vision has spent its budget, and has pending jobs
               description: Its jobs with GPUs wait for the next period. `berth team set --budget` raises the budget.
+
+  - name: pools raise alerts, but not for a lack of capacity
+    interval: 1m
+    input_series:
+      - {series: 'berth_pool_state{pool="well", state="active"}', values: '1x90'}
+      - {series: 'berth_pool_error{pool="well", kind="no_capacity"}', values: '1x90'}
+      - {series: 'berth_pool_failed_launches{pool="well"}', values: '1x90'}
+      - {series: 'berth_pool_spent{pool="well"}', values: '50x90'}
+      - {series: 'berth_pool_spending_limit{pool="well"}', values: '100x90'}
+      - {series: 'berth_pool_state{pool="broken", state="paused"}', values: '1x90'}
+      - {series: 'berth_pool_failed_launches{pool="broken"}', values: '3x90'}
+      - {series: 'berth_pool_error{pool="denied", kind="rejected"}', values: '1x90'}
+      - {series: 'berth_pool_spent{pool="dear"}', values: '95x90'}
+      - {series: 'berth_pool_spending_limit{pool="dear"}', values: '100x90'}
+      - {series: 'berth_pool_state{pool="spent", state="at_spending_limit"}', values: '1x90'}
+    promql_expr_test:
+      - expr: count by (alertname, pool) (ALERTS{alertstate="firing", pool!=""})
+        eval_time: 90m
+        exp_samples:
+          - {labels: '{alertname="BerthPoolBootsFail", pool="broken"}', value: 1}
+          - {labels: '{alertname="BerthPoolPaused", pool="broken"}', value: 1}
+          - {labels: '{alertname="BerthPoolProviderFailing", pool="denied"}', value: 1}
+          - {labels: '{alertname="BerthPoolSpendingLimit", pool="dear"}', value: 1}
+          - {labels: '{alertname="BerthPoolSpendingLimit", pool="spent"}', value: 1}

@@ -197,3 +197,39 @@ groups:
         annotations:
           summary: Team {{ $labels.team }} has spent its budget, and has pending jobs
           description: Its jobs with GPUs wait for the next period. `berth team set --budget` raises the budget.
+
+  - name: berth-pools
+    rules:
+      - alert: BerthPoolBootsFail
+        expr: max by (pool) (berth_pool_failed_launches) >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The nodes of pool {{ $labels.pool }} do not boot
+          description: See `berth events`. Repair the image, then run `berth pool resume {{ $labels.pool }}`.
+
+      - alert: BerthPoolPaused
+        expr: max by (pool) (berth_pool_state{state="paused"}) == 1
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: Pool {{ $labels.pool }} is paused
+          description: It launches no nodes. `berth pools` says why.
+
+      - alert: BerthPoolProviderFailing
+        expr: max by (pool) (berth_pool_error{kind!="no_capacity"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The provider of pool {{ $labels.pool }} answers with errors
+          description: Nodes may neither start nor end. `berth pools` shows the error.
+
+      - alert: BerthPoolSpendingLimit
+        expr: >-
+          max by (pool) (berth_pool_spent / (berth_pool_spending_limit > 0) >= 0.9
+          or berth_pool_state{state="at_spending_limit"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Pool {{ $labels.pool }} is near or at its spending limit
+          description: At the limit its jobs stop and its nodes end. Raise `spending_limit` in the site file to keep them.

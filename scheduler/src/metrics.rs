@@ -5,6 +5,7 @@
 //! targets.
 
 mod cluster;
+mod pools;
 pub mod table;
 mod targets;
 

@@ -12,6 +12,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use super::pools::{read_pools, register_pools};
 use super::{
     Labels, counter, float_gauge, gauge, gauge_family, read, register, signed, table,
     unexpected_response,
@@ -45,6 +46,7 @@ pub(super) async fn render(
         return Err(unexpected_response());
     };
     let teams = read_teams(shared, &status).await?;
+    let pools = read_pools(shared, &status).await?;
 
     // The series grow with the number of nodes, so a reader thread builds and encodes them.
     let encode = move || {
@@ -53,6 +55,7 @@ pub(super) async fn render(
         register_backups(registry, &status);
         register_masters(registry, &status);
         register_nodes(registry, &nodes);
+        register_pools(registry, &pools, status.time_ms);
         register_queues(registry, &queues);
         register_teams(registry, &teams);
         register_gpu_time(registry, report);

@@ -48,6 +48,17 @@ metrics! {
     NODE_GPUS = "berth_node_gpus" [node] "GPUs of the node";
     NODE_GPUS_USED = "berth_node_gpus_used" [node] "Allocated GPUs of the node";
     NODE_GPUS_OUT_OF_SERVICE = "berth_node_gpus_out_of_service" [node] "Unhealthy GPUs of the node, which get no tasks";
+    POOL_STATE = "berth_pool_state" [pool, state] "1 for the state that the pool is in: `active`, `backing_off`, `paused`, `at_spending_limit` or `removing`";
+    POOL_NODES = "berth_pool_nodes" [pool, phase] "Instances of the pool by phase: `launching`, `booting`, `running`, `draining` or `terminating`";
+    POOL_MAX_NODES = "berth_pool_max_nodes" [pool] "Most instances that the pool may have";
+    POOL_UNAVAILABLE = "berth_pool_unavailable_offerings" [pool] "Offerings of the pool that are paused for lack of capacity or quota";
+    POOL_ERROR = "berth_pool_error" [pool, kind] "1 for the kind of the provider's error that `berth pools` shows; absent without one";
+    POOL_FAILED_LAUNCHES = "berth_pool_failed_launches" [pool] "Launches in a row with a node that failed to boot";
+    POOL_FAILED_BOOTS = "berth_pool_failed_boots_total" [pool] "Nodes of the pool that failed to boot";
+    POOL_COST_PER_HOUR = "berth_pool_cost_per_hour" [pool] "Sum of the known prices of the pool's instances";
+    POOL_COST = "berth_pool_cost_total" [pool] "Cost of the pool since its creation, by the known prices";
+    POOL_SPENT = "berth_pool_spent" [pool] "Cost of the pool in the period of its spending limit, or else in this month";
+    POOL_SPENDING_LIMIT = "berth_pool_spending_limit" [pool] "Spending limit of the pool; absent without a limit";
     QUEUE_JOBS_WAITING = "berth_queue_jobs_waiting" [queue] "Pending jobs of the queue";
     QUEUE_GPUS_USED = "berth_queue_gpus_used" [queue] "GPUs allocated to jobs of the queue";
     QUEUE_GPUS_QUOTA = "berth_queue_gpus_quota" [queue] "Guaranteed GPU quota of the queue";
