@@ -82,7 +82,7 @@ convert! {
 
 convert! {
     GoodputReport: TryFrom<v1::ReportResponse> |value, wire| {
-        from_ms, to_ms, rows,
+        from_ms, to_ms, rows, cost,
         others: required,
     }
     encode { keys: encode_list(&value.keys[..value.keys.len().min(MAX_KEY_ROWS)]) }

@@ -2,7 +2,8 @@
 
 use berth_types::CalendarPeriod;
 use berth_types::pool::{
-    CapacityType, CloudFacts, InstancePrices, OfferingId, PoolSpec, ShapeOverrides, SpendingLimit,
+    CapacityType, CloudFacts, CostReport, CostRow, InstancePrices, OfferingId, PoolSpec,
+    ShapeOverrides, SpendingLimit,
 };
 
 use super::decode_enum;
@@ -38,3 +39,7 @@ convert! {
     encode { prices: convert_values(value.prices.clone()) }
     decode { prices: convert_values(wire.prices) }
 }
+
+convert! { CostRow: From<v1::CostRow> { team, gpu_model, cost_micros, is_complete } }
+
+convert! { CostReport: From<v1::CostReport> { from_ms, to_ms, rows } }

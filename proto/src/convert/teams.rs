@@ -21,7 +21,7 @@ convert! {
 
 convert! { TeamUsageRow: From<v1::TeamUsageRow> { team, user, gpu_ms, cpu_ms, gpu_ms_by_model } }
 
-convert! { TeamUsage: From<v1::TeamUsage> { from_ms, to_ms, rows } }
+convert! { TeamUsage: From<v1::TeamUsage> { from_ms, to_ms, rows, cost } }
 
 convert! {
     MemberOverride: From<v1::MemberOverride> { qos, default_qos, queues, limits: or_default }

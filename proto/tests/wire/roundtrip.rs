@@ -65,6 +65,7 @@ fn nodes_round_trip() {
 fn status_and_usage_round_trip() {
     assert_round_trips::<v1::StatusResponse, StatusView>();
     assert_round_trips::<v1::ReportRow, GoodputRow>();
+    assert_round_trips::<v1::TeamUsage, berth_types::TeamUsage>();
 }
 
 #[test]

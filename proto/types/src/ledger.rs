@@ -7,6 +7,7 @@ use std::ops::{Index, IndexMut};
 use serde::{Deserialize, Serialize};
 
 use crate::gateway::KeyUsage;
+use crate::pool::CostReport;
 use crate::{JobId, MeasuredUsage};
 
 /// How GPU time was spent. Append-only: the state and the history store one amount per class, in this order.
@@ -92,6 +93,9 @@ pub struct GoodputReport {
     /// Requests to services by API key, busiest first.
     #[serde(default)]
     pub keys: Vec<KeyUsage>,
+    /// `None` if no node was rented in the period.
+    #[serde(default)]
+    pub cost: Option<CostReport>,
 }
 
 /// The GPU time of one user in one queue.

@@ -215,3 +215,23 @@ pub struct ProviderFailure {
     pub offering: Option<OfferingId>,
     pub error: ProviderError,
 }
+
+/// What rented nodes cost in a period, by the configured prices.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CostReport {
+    /// The requested period, widened to the whole hours, days or months that are stored.
+    pub from_ms: u64,
+    pub to_ms: u64,
+    pub rows: Vec<CostRow>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CostRow {
+    /// `None` for what no job held, and empty for jobs without a team.
+    pub team: Option<String>,
+    /// Empty for nodes without GPUs.
+    pub gpu_model: String,
+    pub cost_micros: u64,
+    /// False if it leaves out nodes of unknown price.
+    pub is_complete: bool,
+}

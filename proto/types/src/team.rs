@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::pool::CostReport;
 use crate::slurm_env::DEFAULT_QOS;
 use crate::{GpuBudget, JobSpec, ResourceAmounts, UsageLimits};
 
@@ -174,6 +175,9 @@ pub struct TeamUsage {
     pub to_ms: u64,
     /// By team, then by user. A team's rows do not include the teams below it.
     pub rows: Vec<TeamUsageRow>,
+    /// `None` if no node was rented in the period.
+    #[serde(default)]
+    pub cost: Option<CostReport>,
 }
 
 /// Allocated time of one user in one team.

@@ -6,6 +6,7 @@ use berth_job::json::usage_value;
 use berth_types::{GoodputLedger, GoodputReport, JobLedger, MeasuredUsage, TimeClass};
 use serde_json::{Map, Value, json};
 
+use super::cost::{cost_json, cost_table};
 use super::printer::{CommandOutput, OutputPrinter, join, or_dash};
 use super::service::{key_table, key_usage_json};
 use super::time::{bytes_text, rfc3339};
@@ -99,10 +100,11 @@ pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput 
 
     let table = report_table(printer, rows);
     let keys = key_table(printer, &report.keys);
+    let cost = cost_table(printer, report.cost.as_ref());
     let from = rfc3339(report.from_ms);
     let to = rfc3339(report.to_ms);
     CommandOutput {
-        text: format!("from {from} to {to}\n\n{table}{keys}"),
+        text: format!("from {from} to {to}\n\n{table}{keys}{cost}"),
         json: json!({
             "from": from,
             "to": to,
@@ -119,6 +121,7 @@ pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput 
                 "usage": usage_value(Some(&row.usage)),
             })).collect::<Vec<_>>(),
             "keys": Vec::from_iter(report.keys.iter().map(key_usage_json)),
+            "cost": report.cost.as_ref().map(cost_json),
         }),
         names: report.rows.iter().map(|row| row.user.clone()).collect(),
     }

@@ -4,6 +4,7 @@
 //! keys are a stable interface: they may be added, but never renamed.
 
 pub mod cluster;
+mod cost;
 mod csv;
 mod environment;
 pub mod eviction;

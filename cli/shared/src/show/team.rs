@@ -9,6 +9,7 @@ use berth_job::timestamp::rfc3339;
 use berth_types::{SiteConfig, Team, TeamUsage, TeamUsageRow, TeamView};
 use serde_json::{Value, json};
 
+use super::cost::{cost_json, cost_table};
 use super::printer::{CommandOutput, OutputPrinter};
 use crate::console::printable;
 
@@ -259,6 +260,8 @@ pub fn usage(printer: &OutputPrinter, config: &SiteConfig, usage: &TeamUsage) ->
     if printer.heading {
         text = format!("{total:.2} GPU-hours allocated from {from} to {until}\n\n{text}");
     }
+    text += &cost_table(printer, usage.cost.as_ref());
+    let cost = usage.cost.as_ref().map(cost_json);
     CommandOutput {
         text,
         names: rows
@@ -266,7 +269,7 @@ pub fn usage(printer: &OutputPrinter, config: &SiteConfig, usage: &TeamUsage) ->
             .filter(|row| row["user"].is_null())
             .map(|row| flag_text(&row["team"]))
             .collect(),
-        json: json!({ "from": from, "until": until, "gpu_hours": total, "rows": rows }),
+        json: json!({ "from": from, "until": until, "gpu_hours": total, "rows": rows, "cost": cost }),
     }
 }
 

@@ -10,6 +10,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::account::SettledTime;
+use super::cost::CostLedger;
 use crate::records::persistent;
 
 pub const HOUR_MS: u64 = 3_600_000;
@@ -55,6 +56,8 @@ pub struct HourlyLedger {
     /// Requests to services, by the hour in which they were recorded, service and API key.
     #[serde(default, with = "persistent::map", rename = "keys")]
     pub requests: OrdMap<(u64, ServiceName, String), TokenCounts>,
+    #[serde(default)]
+    pub costs: CostLedger,
 }
 
 impl HourlyLedger {

@@ -4,11 +4,13 @@
 //! both, and [`check`](crate::check) verifies their sums.
 
 mod account;
+mod cost;
 mod hours;
 mod periods;
 mod span;
 
 pub use account::{CurrentAllocation, JobAccount, SettledTime};
+pub use cost::CostLedger;
 pub use hours::{HOUR_MS, HourKey, HourlyLedger, MAX_HOURS, MAX_ROWS};
 pub use periods::UsageHistory;
 pub use span::GpuTimeSpan;

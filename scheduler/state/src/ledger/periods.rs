@@ -51,6 +51,17 @@ fn bucket(level: usize, at_ms: u64) -> Range<u64> {
     }
 }
 
+pub(super) fn split_by_hour(span: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    // A span longer than all kept hours comes from a wrong clock.
+    let earliest_ms = span.end.saturating_sub(MAX_ROWS as u64 * HOUR_MS);
+    let mut start_ms = span.start.max(earliest_ms);
+    std::iter::from_fn(move || {
+        let part = start_ms..bucket(HOUR_LEVEL, start_ms).end.min(span.end);
+        start_ms = part.end;
+        (!part.is_empty()).then_some(part)
+    })
+}
+
 fn first_key_at(at_ms: u64) -> RowKey {
     (at_ms, String::new(), String::new())
 }
@@ -69,21 +80,25 @@ impl UsageHistory {
         (team, user): (&str, &str),
         rates: GpuCpuPair,
         models: &GpusByModel,
-        mut span: Range<u64>,
+        span: Range<u64>,
     ) {
-        // A span longer than all kept hours comes from a wrong clock.
-        let earliest_ms = span.end.saturating_sub(MAX_ROWS as u64 * HOUR_MS);
-        span.start = span.start.max(earliest_ms);
-        while rates != [0; 2] && !span.is_empty() {
-            let end_ms = bucket(HOUR_LEVEL, span.start).end.min(span.end);
-            let time = rates.map(|rate| rate.saturating_mul(end_ms - span.start));
+        if rates == [0; 2] {
+            return;
+        }
+        for part in split_by_hour(span) {
+            let ms = part.end - part.start;
+            let time = rates.map(|rate| rate.saturating_mul(ms));
             let by_model = models
                 .iter()
-                .map(|(model, rate)| (model.clone(), rate.saturating_mul(end_ms - span.start)));
-            let key = (span.start, team.to_owned(), user.to_owned());
+                .map(|(model, rate)| (model.clone(), rate.saturating_mul(ms)));
+            let key = (part.start, team.to_owned(), user.to_owned());
             self.add(HOUR_LEVEL, key, time, by_model.collect(), MAX_ROWS);
-            span.start = end_ms;
         }
+    }
+
+    /// Adds amounts to the row of the hour that contains the key's time.
+    pub(super) fn add_to_hour(&mut self, key: RowKey, amounts: [u64; 2]) {
+        self.add(HOUR_LEVEL, key, amounts, GpusByModel::new(), MAX_ROWS);
     }
 
     /// Adds time to a row. A full level passes its oldest row on to the next, and the last level drops it.

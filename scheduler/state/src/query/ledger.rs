@@ -98,6 +98,7 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
         rows,
         others,
         keys: key_usage(state, first_hour),
+        cost: state.hours.costs.report(from_ms..now_ms, now_ms),
     }
 }
 

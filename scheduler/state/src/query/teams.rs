@@ -65,6 +65,7 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
 /// Returns the allocated time by team and user, including that of running jobs.
 pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamUsage {
     let teams = &state.teams;
+    let cost = state.hours.costs.report(from_ms..to_ms, now_ms);
     let span = teams.periods.align_to_rows(from_ms..to_ms);
     let to_ms = span.end.min(now_ms);
 
@@ -113,5 +114,6 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
         from_ms: span.start.min(to_ms),
         to_ms,
         rows: rows.collect(),
+        cost,
     }
 }

@@ -230,6 +230,7 @@ impl State {
         }
         let changes = EntryChanges { jobs, nodes };
         self.charge_changes(&changes);
+        self.charge_rented_nodes(&changes);
         changes
     }
 }

@@ -219,6 +219,7 @@ impl State {
     /// Providers bill for the time in which no master ran, so a step forward is charged. A step back refunds nothing.
     fn shift_pools(&mut self, shift: TimeShift) {
         let before_ms = self.time_ms;
+        self.hours.costs.set_time(before_ms, shift.now_ms);
         for_each_value(&mut self.operations.pools, |status| {
             status.spending.settle(before_ms);
             status.spending.settle(shift.now_ms);

@@ -183,6 +183,35 @@ fn cost_runs_from_the_grant_to_the_end_and_restarts_each_period() {
 }
 
 #[test]
+fn report_divides_the_spending_into_held_and_idle() {
+    let mut cluster = launching();
+    let start_ms = Day.containing(cluster.now_ms).end;
+    cluster.now_ms = start_ms;
+    cluster.commit_ok(grant(start_ms));
+    cluster.add_node(make::node("p-0", 2));
+    cluster.now_ms = start_ms + HOUR_MS;
+    cluster.submit(make::job("train", 1)).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    let costs = |cluster: &TestCluster, from_ms: u64| {
+        let state = decode_state(&encode_state(&cluster.state)).unwrap();
+        let usage = berth_state::query::team_usage(&state, from_ms, cluster.now_ms, cluster.now_ms);
+        let rows = usage.cost.unwrap().rows.into_iter();
+        let rows = rows.filter(|row| row.cost_micros > 0);
+        Vec::from_iter(rows.map(|row| (row.team, row.cost_micros)))
+    };
+
+    // One hour without a job, and four with one of two GPUs held.
+    cluster.now_ms = start_ms + 5 * HOUR_MS;
+    let expected = [(Some(String::new()), 20), (None, 30)];
+    assert_eq!(costs(&cluster, start_ms), expected);
+    cluster.commit_ok(end("a"));
+    cluster.now_ms += 2 * HOUR_MS;
+    assert_eq!(costs(&cluster, start_ms), expected);
+    let last_hour = costs(&cluster, start_ms + 4 * HOUR_MS);
+    assert_eq!(last_hour, [(Some(String::new()), 5), (None, 5)]);
+}
+
+#[test]
 fn three_failed_launches_pause_the_pool_until_it_changes() {
     let mut cluster = launching();
     for key in ["a", "a", "b", "c"] {

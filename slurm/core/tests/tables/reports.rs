@@ -38,6 +38,7 @@ fn sreport(line: &str) -> Result<String, berth_slurm::SlurmError> {
         from_ms: report.from_ms,
         to_ms: report.to_ms,
         rows: rows.into(),
+        cost: None,
     };
     report.render(&config, &usage, &options, &context, &str::to_uppercase)
 }

@@ -86,6 +86,7 @@ impl Transition<'_> {
             status.spending.end(old, now);
         }
         let Some(mut new) = new.cloned() else {
+            self.state.charge_instance(name);
             return;
         };
         // The prices of `[[pools]]` tables have no upper bound.
@@ -108,6 +109,7 @@ impl Transition<'_> {
         let begins_termination = in_same_phase.is_none() && new.phase == InstancePhase::Terminating;
         new.since_ms = in_same_phase.map_or(now, |old| old.since_ms);
         operations.instances.insert(name.to_owned(), new);
+        self.state.charge_instance(name);
         if begins_termination {
             self.record_termination(name);
         }
