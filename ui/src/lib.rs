@@ -101,9 +101,9 @@ async fn route(
         (Method::GET, ["tiles"]) => tiles::changes(server, &params).await?,
         (Method::GET, ["jobs", id, "logs"]) => return logs::follow(user, id, &params).await,
         (Method::GET, _) => {
-            // Every role sees the same queues and teams, so all viewers share one cached answer.
+            // Every role sees the same queues, pools and teams, so all viewers share one cached answer.
             let key = match segments[0] {
-                "queues" => (String::new(), endpoint.to_owned()),
+                "queues" | "pools" => (String::new(), endpoint.to_owned()),
                 "teams" => (String::new(), head.uri.to_string()),
                 _ => (user.name.clone(), head.uri.to_string()),
             };

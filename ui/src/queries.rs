@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 use super::auth::SessionUser;
 use super::reply::{RequestParams, UiError, parse_job_id};
 use super::{UiServer, history, nodes};
-use crate::show::{OutputFormat, OutputPrinter, cluster, ledger, metrics, policy, queue, team};
+use crate::show::{
+    OutputFormat, OutputPrinter, cluster, ledger, metrics, policy, pool, queue, team, time,
+};
 
 pub(super) const JSON_PRINTER: &OutputPrinter = &OutputPrinter {
     format: OutputFormat::Json,
@@ -64,6 +66,7 @@ pub(super) async fn answer(
         ["groups", id] => group_detail(client, parse_job_id(id)?).await?,
         ["services"] => client.services().await?.iter().map(summary).collect(),
         ["nodes"] => nodes::details(server, params).await?,
+        ["pools"] => pool::list(JSON_PRINTER, &server.client.pools().await?, time::now_ms()).json,
         ["queues"] => queue::list(JSON_PRINTER, &server.client.queues().await?).json,
         ["queues", "running"] => running_by_queue(&server.client).await?,
         ["teams"] => teams(&server.client).await?,

@@ -20,6 +20,8 @@ export interface Node {
   gpus: Gpu[];
 }
 
+export const isUnavailable = (node: Node): boolean => node.state !== "ready" && node.state !== "terminated";
+
 interface Changes {
   serial: number;
   count: number;
@@ -47,6 +49,7 @@ class Known {
     let isSorted = true;
     for (const [id, name, model, simulated, state, reason, gpus] of changes.nodes) {
       const [old, node] = [this.byId.get(id), { id, name, model, simulated, state, reason, gpus }];
+      if (state === "terminated") node.gpus = [];
       isSorted &&= old?.name === name;
       this.byId.set(id, Object.assign(old ?? node, node));
     }

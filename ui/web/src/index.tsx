@@ -16,6 +16,7 @@ import { Jobs } from "./views/jobs";
 import { Nodes } from "./views/nodes";
 import { Now } from "./views/now";
 import { Policy } from "./views/policy";
+import { Pools } from "./views/pools";
 import { Queues } from "./views/queues";
 import { Services } from "./views/services";
 import { Teams } from "./views/teams";
@@ -32,6 +33,7 @@ const VIEWS = new Map([
   ["history", "History"],
   ["policy", "Policy"],
   ["what-if", "What if"],
+  ["pools", "Pools"],
 ]);
 
 /** A job by its name, or as an element. */
@@ -50,6 +52,7 @@ function View({ session, cluster }: { session: Session; cluster?: Cluster }): JS
     return isOne ? <JobView key={id} id={id} session={session} cluster={cluster} /> : <Jobs session={session} />;
   if (view === "groups") return isOne ? <Group key={id} id={id} /> : <Groups />;
   if (view === "nodes") return <Nodes cluster={cluster} session={session} />;
+  if (view === "pools") return <Pools />;
   if (view === "queues") return <Queues />;
   if (view === "teams") return <Teams />;
   if (view === "services") return <Services />;

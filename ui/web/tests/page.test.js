@@ -75,6 +75,7 @@ const views = () => [
   ["nodes?node=gpu-01", MARKUP],
   ["queues", "How queues share GPUs"],
   ["teams", "There are no teams"],
+  ["pools", "There are no pools"],
   ["jobs?state=failed", "exited 3"],
   [`jobs/${ids.gang}`, `rank 1 says ${MARKUP}`],
   [`jobs/${ids.failed}`, "Last log lines of rank 0"],
@@ -216,6 +217,26 @@ test("10,000 nodes are paged and filtered", async (t) => {
   await page.getByRole("button", { name: "Unavailable 1" }).click();
   await seesRow("n7777", { State: "lost", Health: "unknown" });
   assert.equal(await page.locator("tbody tr").count(), 1);
+});
+
+test("a pool shows its pause, cost and instances", async (t) => {
+  const rental = { instance_type: "p4d.24xlarge", zone: "a", capacity_type: "spot", price_per_hour: 12 };
+  const pool = {
+    name: "burst",
+    state: "paused",
+    min_nodes: 0,
+    max_nodes: 4,
+    offerings: [{ ...rental, gpus: 8, gpu_model: "a100" }],
+    instances: [{ ...rental, node: "burst-0", phase: "booting", instance_id: "i-1" }],
+    pause: { user: "ada", reason: MARKUP },
+    cost: { per_hour: 12, period: "month", spent: 30, limit: 100, complete: true },
+    warnings: [],
+  };
+  await replaceIn(t, "pools", () => ({ pools: [pool] }));
+  await open("pools");
+  await sees("30 of 100");
+  await sees("burst-0");
+  await checkMarkupAndAxe("a paused pool");
 });
 
 test("the queue list shows quota, usage and job counts, and links to the jobs", async () => {

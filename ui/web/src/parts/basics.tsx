@@ -50,9 +50,22 @@ export function Pending({ live }: { live: Live<unknown> }): JSX.Element {
 
 const TONES = new Map(
   Object.entries({
-    busy: ["running", "starting", "ready", "live"],
+    busy: ["running", "starting", "ready", "live", "active"],
     good: ["completed", "healthy"],
-    warn: ["stopping", "fencing", "draining", "evicted", "straggler", "quarantined", "suspect", "leaving", "testing"],
+    warn: [
+      "stopping",
+      "fencing",
+      "draining",
+      "evicted",
+      "straggler",
+      "quarantined",
+      "suspect",
+      "leaving",
+      "testing",
+      "paused",
+      "backing_off",
+      "at_spending_limit",
+    ],
     bad: ["failed", "timed_out", "lost", "node_lost", "hung", "gpu_fault", "not_started"],
   }).flatMap(([tone, states]) => states.map((state) => [state, tone])),
 );

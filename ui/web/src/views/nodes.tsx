@@ -2,7 +2,7 @@
 
 import type { JSX } from "preact";
 import { useMemo } from "preact/hooks";
-import { type Cluster, matching, type Node } from "../cluster";
+import { type Cluster, isUnavailable, matching, type Node } from "../cluster";
 import { Card, type Column, Empty, Meter, Problem, State, Table } from "../parts/basics";
 import { Filter, Tabs } from "../parts/filters";
 import { changed, param } from "../route";
@@ -14,11 +14,12 @@ const PAGE_SIZE = 50;
 const STATES: [value: string, label: string, includes: (node: Node) => boolean][] = [
   ["", "All", () => true],
   ["ready", "Ready", (node) => node.state === "ready"],
-  ["unavailable", "Unavailable", (node) => node.state !== "ready"],
+  ["unavailable", "Unavailable", isUnavailable],
   ["unhealthy", "Unhealthy", (node) => node.state === "quarantined" || node.gpus.some((gpu) => gpu[5])],
 ];
 
 function health(node: Node, details?: NodeDetails): JSX.Element | string {
+  if (node.state === "terminated") return NONE;
   const unhealthy = node.gpus.filter((gpu) => gpu[5]).length;
   if (unhealthy) return <span class="state bad">{plural(unhealthy, "GPU")} unhealthy</span>;
   if (node.state === "quarantined") return <State state={node.state} />;

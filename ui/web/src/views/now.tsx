@@ -2,7 +2,7 @@
 
 import type { JSX } from "preact";
 import { useMemo } from "preact/hooks";
-import { type Cluster, matching, type Node } from "../cluster";
+import { type Cluster, isUnavailable, matching, type Node } from "../cluster";
 import { Card, Empty, Facts } from "../parts/basics";
 import { Filter, Tabs } from "../parts/filters";
 import { link, param } from "../route";
@@ -24,7 +24,7 @@ const COLOURS: [string, string][] = [
 function sum(nodes: Node[]): Record<"all" | "held" | "read" | "used" | "idle" | "faulty" | "away", number> {
   const total = { all: 0, held: 0, read: 0, used: 0, idle: 0, faulty: 0, away: 0 };
   for (const node of nodes) {
-    total.away += Number(node.state !== "ready");
+    total.away += Number(isUnavailable(node));
     for (const [jobs, milligpu, use, , , fault] of node.gpus) {
       total.all += 1;
       total.held += milligpu / 1000;

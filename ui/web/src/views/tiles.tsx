@@ -79,7 +79,7 @@ function draw(pen: CanvasRenderingContext2D, layout: Layout, cluster: Cluster, n
   pixels.show();
   for (const [at, { name, state }] of layout.label ? nodes.entries() : []) {
     const [x, y] = corner(layout, at, 0);
-    pen.fillStyle = state === "lost" ? bad : state === "ready" ? dim : warn;
+    pen.fillStyle = state === "lost" ? bad : ["ready", "terminated"].includes(state) ? dim : warn;
     pen.fillText(fitted(pen, state === "ready" ? name : `${name} ${state}`, layout.cell[0] - 8), x, y - 5);
   }
 }
