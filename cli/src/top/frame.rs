@@ -102,7 +102,11 @@ pub(super) fn rank_table(job: &JobView, series: &JobCurves, overview: &OverviewC
 }
 
 fn cluster_summary(overview: &OverviewCache) -> String {
-    let gpus = || overview.nodes.values().flat_map(|(_, node)| &node.gpus);
+    let gpus = || {
+        let nodes = overview.nodes.values();
+        let existing = nodes.filter(|(_, node)| node.state != "terminated");
+        existing.flat_map(|(_, node)| &node.gpus)
+    };
     let allocated = gpus().filter(|gpu| gpu.milligpu > 0).count();
     format!(
         "nodes: {}; GPUs: {allocated} of {} allocated; jobs: {} running, {} pending  {}",

@@ -53,7 +53,7 @@ pub struct NodeTiles {
     pub model: String,
     /// Whether the GPUs are simulated.
     pub simulated: bool,
-    /// `ready`, `draining`, `quarantined` or `lost`.
+    /// `ready`, `draining`, `quarantined`, `lost` or `terminated`.
     pub state: String,
     /// Why the node is not ready.
     pub reason: String,
