@@ -269,6 +269,7 @@ soak-tests: nextest
 
 chaos:
 	@"$${CARGO_TARGET_DIR:-target}/debug/berth-sim" chaos --start $(SEED) --seeds 1000
+	@"$${CARGO_TARGET_DIR:-target}/debug/berth-sim" chaos --cloud --start $(SEED) --seeds 1000
 
 # --- What the phases need. ---
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_baselines::registry;
 use berth_planner::policy::Policy;
-use berth_world::{SeedOptions, SeedReport, run_options};
+use berth_world::{PoolScenario, SeedOptions, SeedReport, run_options};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::ChaosOptions;
@@ -30,6 +30,8 @@ pub struct ChaosCampaign {
     pub requested: usize,
     /// The size of the extra gang that `--gang` adds to each seed.
     pub gang: Option<u32>,
+    /// True with `--cloud`.
+    pub cloud: bool,
     /// True if Ctrl-C was pressed before all seeds had run.
     pub interrupted: bool,
 }
@@ -92,6 +94,14 @@ pub fn policy(choice: u64) -> Box<dyn Policy> {
     policy.expect("the registry accepts every listed policy")
 }
 
+/// Releases idle nodes within seconds, which keeps a run short.
+fn autoscaling_policy(choice: u64) -> Box<dyn Policy> {
+    let names = ["fifo", "las", "learned:interval=5"];
+    let name = names[(choice % names.len() as u64) as usize];
+    registry::by_name(&format!("autoscale:scan=5,idle=15,learn=yes+{name}"))
+        .expect("the registry accepts every listed policy")
+}
+
 /// Runs the requested seeds. `quiet` hides the progress bar.
 pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
     let seeds = options.seeds();
@@ -123,12 +133,16 @@ pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
         elapsed: started.elapsed(),
         requested: seeds.len(),
         gang: options.gang,
+        cloud: options.cloud,
         interrupted,
     }
 }
 
 /// The options that the seed draws, with command-line overrides applied.
 pub fn options_for_seed(options: &ChaosOptions, seed: u64) -> SeedOptions {
+    if options.cloud {
+        return SeedOptions::cloud_from_seed(seed);
+    }
     let drawn = SeedOptions::from_seed(seed);
     SeedOptions {
         gang: options.gang.unwrap_or(drawn.gang),
@@ -138,7 +152,11 @@ pub fn options_for_seed(options: &ChaosOptions, seed: u64) -> SeedOptions {
 
 fn run_one(options: SeedOptions, verbose: bool) -> SeedOutcome {
     let seed = options.seed;
-    match catch_panic(|| run_options(options, &policy, verbose)) {
+    let policies = match options.pool {
+        PoolScenario::Scripts | PoolScenario::Cloud => policy,
+        PoolScenario::Autoscaled => autoscaling_policy,
+    };
+    match catch_panic(|| run_options(options, &policies, verbose)) {
         Ok(report) => SeedOutcome::Ran(Box::new(report)),
         Err(message) => SeedOutcome::Panicked { seed, message },
     }

@@ -93,6 +93,9 @@ pub struct ChaosOptions {
     /// large jobs otherwise.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     pub gang: Option<u32>,
+    /// Run small clusters that all rent nodes from a faulty cloud.
+    #[arg(long, conflicts_with = "gang")]
+    pub cloud: bool,
     /// Number of threads; 0 means one per core.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::{self, Write};
 
-use berth_world::{FaultKind, StableHasher};
+use berth_world::{CloudCase, FaultKind, StableHasher};
 use comfy_table::Table;
 use serde::Serialize;
 
@@ -38,6 +38,8 @@ pub struct CampaignTotals {
     pub messages: [u64; 5],
     /// Injected faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
+    /// What happened in the seeds with a cloud, by kind.
+    pub cloud: BTreeMap<&'static str, u64>,
     pub jobs_acknowledged: u64,
     pub jobs_completed: u64,
     /// Jobs that failed as expected.
@@ -99,6 +101,9 @@ impl CampaignTotals {
             for (kind, count) in &report.faults {
                 *totals.faults.entry(kind.name()).or_default() += count;
             }
+            for (case, count) in &report.cloud_cases {
+                *totals.cloud.entry(case.name()).or_default() += count;
+            }
             totals.jobs_acknowledged += report.jobs.acknowledged;
             totals.jobs_completed += report.jobs.completed;
             totals.jobs_failed += report.jobs.failed;
@@ -116,7 +121,7 @@ impl CampaignTotals {
         totals.hash = format!("{:016x}", StableHasher::hash_value(&hashes));
         totals.failures = campaign
             .failures()
-            .map(|outcome| SeedFailure::from_outcome(outcome, campaign.gang))
+            .map(|outcome| SeedFailure::from_outcome(outcome, campaign))
             .collect();
         totals.violations = totals.failures.len() as u64;
         totals
@@ -124,13 +129,16 @@ impl CampaignTotals {
 }
 
 impl SeedFailure {
-    fn from_outcome(outcome: &SeedOutcome, gang: Option<u32>) -> Self {
+    fn from_outcome(outcome: &SeedOutcome, campaign: &ChaosCampaign) -> Self {
         let seed = outcome.seed();
-        let gang = gang.map_or(String::new(), |workers| format!(" --gang {workers}"));
+        let cloud = if campaign.cloud { " --cloud" } else { "" };
+        let gang = campaign
+            .gang
+            .map_or(String::new(), |workers| format!(" --gang {workers}"));
         Self {
             seed,
             violation: outcome.failure().unwrap_or_default(),
-            command: format!("berth-sim chaos --seed {seed}{gang} --verbose"),
+            command: format!("berth-sim chaos --seed {seed}{gang}{cloud} --verbose"),
         }
     }
 }
@@ -159,7 +167,7 @@ pub fn print(campaign: &ChaosCampaign, options: &ChaosOptions) -> anyhow::Result
             seed,
             violation,
             command,
-        } = SeedFailure::from_outcome(outcome, campaign.gang);
+        } = SeedFailure::from_outcome(outcome, campaign);
         if !log_printed && let SeedOutcome::Ran(report) = outcome {
             writeln!(out, "seed {seed}: the last lines of its log")?;
             for line in &report.lines {
@@ -200,6 +208,12 @@ fn totals_table(totals: &CampaignTotals) -> Table {
     for kind in FaultKind::ALL {
         let count = totals.faults.get(kind.name()).copied().unwrap_or(0);
         row(&format!("  {kind}"), &count);
+    }
+    if !totals.cloud.is_empty() {
+        row("cloud", &"");
+        for (name, _) in CloudCase::ALL {
+            row(&format!("  {name}"), totals.cloud.get(name).unwrap_or(&0));
+        }
     }
     row("jobs acknowledged", &totals.jobs_acknowledged);
     row("  completed", &totals.jobs_completed);

@@ -89,8 +89,10 @@ pub(crate) enum AdminOperation {
         /// `None` removes the queue's settings.
         change: Option<Box<QueueChange>>,
     },
-    /// Replace queues, teams and QOS.
+    /// Replace queues, teams, QOS and pools.
     ApplyConfig(Arc<SiteConfig>),
+    /// Resume a pool that failed boots have paused.
+    ResumePool { name: String },
     /// Ask why a job is pending. The response must give a reason.
     Why { job: JobId },
 }

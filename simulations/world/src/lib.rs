@@ -20,6 +20,7 @@
 mod bucket;
 mod checkers;
 mod client;
+mod cloud;
 mod digest;
 mod disk;
 mod event_log;
@@ -47,8 +48,8 @@ pub use digest::StableHasher;
 pub use disk::DiskSpeed;
 pub use event_log::TAIL_LINES;
 pub use network::{NetworkCounts, NetworkRates};
-pub use options::{FaultKind, SeedOptions};
-pub use report::{ChaosJobCounts, ChaosViolation, DurablePath, SeedReport};
+pub use options::{FaultKind, PoolScenario, SeedOptions};
+pub use report::{ChaosJobCounts, ChaosViolation, CloudCase, DurablePath, SeedReport};
 pub use world::{FullModeResult, MaxLatencies, run_full_mode};
 
 /// Creates a master's policy. The argument is drawn from the seed, to choose among the available policies.

@@ -9,6 +9,7 @@ use crate::rng::SimRng;
 
 /// Probability that a seed enables a fault, for most kinds.
 const FAULT_PER_MILLE: u32 = 350;
+const CLOUD_RNG_STREAM: u64 = 63;
 
 /// A kind of injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -136,6 +137,17 @@ impl fmt::Display for FaultKind {
     }
 }
 
+/// The pool of a run with [`FaultKind::PoolResized`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolScenario {
+    /// A `[[pools]]` table with up and down scripts.
+    Scripts,
+    /// A pool of the site file on a cloud, which the simulation empties after healing.
+    Cloud,
+    /// The same with spending limits, and jobs that only the pool can run. The policy must grow and empty it.
+    Autoscaled,
+}
+
 /// How slow and unreliable the policy is.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyRates {
@@ -181,6 +193,7 @@ pub struct SeedOptions {
     /// If not 0, adds two jobs with this many workers: one with a GPU per worker (and machines to run it), and one so
     /// light that a single machine may hold all its workers.
     pub gang: u32,
+    pub pool: PoolScenario,
     /// How long faults are injected. The cluster is then healed, and must finish all jobs.
     pub safety_ms: u64,
     /// Length of a Raft tick.
@@ -219,6 +232,7 @@ impl SeedOptions {
             clients: draw_count(&mut rng, 1, 4),
             jobs: draw_count(&mut rng, 5, 40),
             gang: large_gang_size(seed),
+            pool: PoolScenario::Scripts,
             safety_ms: rng.between(30_000, 90_000),
             tick_ms: one_of(&mut rng, &[20, 50, 50, 50]),
             snapshot_entries: one_of(&mut rng, &[20, 60, 200, 5_000]),
@@ -256,7 +270,53 @@ impl SeedOptions {
                 options.faults.push((kind, interval_ms));
             }
         }
+        options.pool = one_of(&mut rng, &[PoolScenario::Scripts, PoolScenario::Cloud]);
         options
+    }
+
+    /// Draws a small cluster with a cloud pool, which runs cheaply for the minutes that a pool's timeouts take.
+    pub fn cloud_from_seed(seed: u64) -> Self {
+        let mut rng = SimRng::new(seed, CLOUD_RNG_STREAM);
+        let mut faults = vec![(FaultKind::PoolResized, one_of(&mut rng, &[10_000, 30_000]))];
+        for kind in [
+            FaultKind::LeaderCrash,
+            FaultKind::MasterUpgrade,
+            FaultKind::MasterIsolated,
+            FaultKind::OperationInterrupted,
+            FaultKind::DiskCrawl,
+            FaultKind::AgentCrash,
+            FaultKind::MachineLoss,
+            FaultKind::MachineIsolated,
+        ] {
+            if rng.chance(FAULT_PER_MILLE) {
+                faults.push((kind, one_of(&mut rng, &[15_000, 40_000, 80_000])));
+            }
+        }
+        Self {
+            masters: one_of(&mut rng, &[1, 3]),
+            machines: 1,
+            clients: 1,
+            jobs: draw_count(&mut rng, 1, 3),
+            gang: 0,
+            pool: PoolScenario::Autoscaled,
+            safety_ms: rng.between(60_000, 200_000),
+            tick_ms: 100,
+            encode_peers: false,
+            faults,
+            ..Self::from_seed(seed)
+        }
+    }
+
+    pub(crate) fn has_fault(&self, kind: FaultKind) -> bool {
+        self.faults.iter().any(|(enabled, _)| *enabled == kind)
+    }
+
+    /// The factor by which clients' calls, idle rounds and comparisons of states are rarer than usual.
+    pub(crate) fn slowdown(&self) -> u64 {
+        match self.pool {
+            PoolScenario::Scripts | PoolScenario::Cloud => 1,
+            PoolScenario::Autoscaled => 5,
+        }
     }
 }
 

@@ -79,6 +79,79 @@ pub enum DurablePath {
     OutageAtResume,
 }
 
+/// A fault or a notable event in a run with a cloud.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CloudCase {
+    Launch,
+    GangLaunch,
+    SpotTask,
+    /// A launch that had been granted arrived again.
+    RepeatedKey,
+    LaunchAfterLeaderChange,
+    SlowCall,
+    LostCall,
+    LostAnswer,
+    Throttled,
+    Rejected,
+    NoCapacity,
+    Quota,
+    SlowBoot,
+    FailedBoot,
+    UnhealthyBoot,
+    /// A listing lacked a running instance.
+    LateListing,
+    /// The cloud confirmed the end of an instance that it did not know yet.
+    MissedTermination,
+    ReclaimNotice,
+    SuddenReclaim,
+    Stopped,
+    /// An instance left the listings as soon as it ended.
+    Vanished,
+    ForeignLaunch,
+    TemplateChanged,
+    PoolRemoved,
+    PoolPaused,
+    /// The spending limit stopped launches. Counted once per run.
+    LimitReached,
+}
+
+impl CloudCase {
+    /// All cases with their names, in declaration order.
+    pub const ALL: [(&'static str, Self); 26] = [
+        ("launch", Self::Launch),
+        ("gang_launch", Self::GangLaunch),
+        ("spot_task", Self::SpotTask),
+        ("repeated_key", Self::RepeatedKey),
+        ("launch_after_leader_change", Self::LaunchAfterLeaderChange),
+        ("slow_call", Self::SlowCall),
+        ("lost_call", Self::LostCall),
+        ("lost_answer", Self::LostAnswer),
+        ("throttled", Self::Throttled),
+        ("rejected", Self::Rejected),
+        ("no_capacity", Self::NoCapacity),
+        ("quota", Self::Quota),
+        ("slow_boot", Self::SlowBoot),
+        ("failed_boot", Self::FailedBoot),
+        ("unhealthy_boot", Self::UnhealthyBoot),
+        ("late_listing", Self::LateListing),
+        ("missed_termination", Self::MissedTermination),
+        ("reclaim_notice", Self::ReclaimNotice),
+        ("sudden_reclaim", Self::SuddenReclaim),
+        ("stopped", Self::Stopped),
+        ("vanished", Self::Vanished),
+        ("foreign_launch", Self::ForeignLaunch),
+        ("template_changed", Self::TemplateChanged),
+        ("pool_removed", Self::PoolRemoved),
+        ("pool_paused", Self::PoolPaused),
+        ("limit_reached", Self::LimitReached),
+    ];
+
+    pub fn name(self) -> &'static str {
+        let (name, _) = Self::ALL[self as usize];
+        name
+    }
+}
+
 /// The result of running one seed.
 #[derive(Clone, Debug)]
 pub struct SeedReport {
@@ -106,6 +179,7 @@ pub struct SeedReport {
     pub jobs: ChaosJobCounts,
     /// The cases that the run has reached.
     pub durable_paths: BTreeSet<DurablePath>,
+    pub cloud_cases: BTreeMap<CloudCase, u64>,
     /// The first violation. `None` if the run passed.
     pub violation: Option<ChaosViolation>,
     /// The tail of the event log, or all of it in verbose mode.

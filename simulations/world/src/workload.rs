@@ -24,8 +24,8 @@ pub(crate) const STEP_MS: u64 = 100;
 /// A straggler's extra run time: long enough to justify a speculative copy, and short enough for either to finish
 /// first.
 const STRAGGLER_DELAY_MS: u64 = 10_000;
-/// Longer than any run, but shorter than the hour by which injected faults shift clocks.
-const UNREACHABLE_LIMIT_MS: u64 = 1_800_000;
+/// Longer than any job runs, but shorter than the hour by which injected faults shift clocks.
+pub(crate) const UNREACHABLE_LIMIT_MS: u64 = 1_800_000;
 /// Exit code that asks for a requeue.
 pub(crate) const REQUEUE_CODE: i32 = 75;
 

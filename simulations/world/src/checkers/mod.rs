@@ -19,6 +19,7 @@
 //! | [`workflows`] | a workflow is accepted whole or not at all |
 //! | [`steps`] | no outage ends a step; its start, input, signals, output and exit arrive once |
 //! | [`durable`] | durable checkpoints are whole and only advance; resumes use them; the last one is uploaded |
+//! | [`instances`] | no instance is leaked or doubled, no foreign one touched, no limit passed; spot and zones |
 //! | [`leaks`] | nothing stays allocated after the last job |
 
 pub(crate) mod dependencies;
@@ -31,6 +32,7 @@ pub(crate) mod exits;
 pub(crate) mod finished;
 pub(crate) mod gangs;
 pub(crate) mod generations;
+pub(crate) mod instances;
 pub(crate) mod invariants;
 pub(crate) mod leaders;
 pub(crate) mod leaks;
@@ -64,6 +66,7 @@ pub(crate) struct Checkers {
     pub(crate) finished: finished::FinishedJobChecker,
     pub(crate) dependencies: dependencies::DependencyChecker,
     pub(crate) workflows: workflows::WorkflowChecker,
+    pub(crate) spending: instances::SpendingChecker,
 }
 
 impl Checkers {

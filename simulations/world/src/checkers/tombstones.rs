@@ -37,7 +37,11 @@ impl StopChecker {
         // The agent checks the lease before it handles the directive that ends a silence.
         let lease_lapsing = silence_ms >= LEASE_HALF_MS
             || (had_recent_contact && machine.last_silence_ms >= LEASE_HALF_MS);
-        if process.dying || machine.is_shutting_down || (is_fence_job && lease_lapsing) {
+        if process.dying
+            || machine.is_shutting_down
+            || machine.has_reclaim_notice
+            || (is_fence_job && lease_lapsing)
+        {
             return Ok(());
         }
         let node = state.node_ids.get(&machine.full_spec.name).copied();

@@ -25,6 +25,7 @@ pub(crate) struct SimMachine {
     pub(crate) full_spec: Arc<NodeSpec>,
     pub(crate) has_power: bool,
     pub(crate) is_shutting_down: bool,
+    pub(crate) has_reclaim_notice: bool,
     /// Counts machine starts.
     pub(crate) boot: u64,
     /// The agent, while it runs.
@@ -86,6 +87,7 @@ impl SimMachine {
             spec: Arc::new(spec),
             has_power: true,
             is_shutting_down: false,
+            has_reclaim_notice: false,
             boot: 1,
             agent: None,
             agent_boot: 0,

@@ -158,6 +158,7 @@ impl ChaosSim<'_> {
         self.step_agent(index, state);
         let copies = self.machines[index].copy_store();
         self.step_agent(index, AgentInput::CopyStore(copies));
+        self.report_instance_to_agent(index);
     }
 
     /// Kills the agent's process. The keeper and the tasks survive.

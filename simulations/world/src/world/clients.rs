@@ -473,6 +473,10 @@ fn operation_request(operation: &AdminOperation) -> Request {
             revision: None,
             known_version: SiteConfig::VERSION,
         },
+        AdminOperation::ResumePool { name } => Request::ResumePool {
+            name,
+            user: "operator".into(),
+        },
         AdminOperation::Why { job } => Request::Why { job },
     }
 }

@@ -447,7 +447,7 @@ impl ChaosSim<'_> {
                 self.change_teams(self.healing.is_none());
                 true
             }
-            AdminOperation::ApplyConfig(_) => done,
+            AdminOperation::ApplyConfig(_) | AdminOperation::ResumePool { .. } => done,
             AdminOperation::SetQueue { change, .. } => {
                 done || (change.is_none() && reason == "QUEUE_NOT_FOUND")
             }

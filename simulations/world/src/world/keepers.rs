@@ -140,6 +140,8 @@ impl ChaosSim<'_> {
         let verdict = self.checkers.on_spawn(&self.machines, index, key);
         self.record_verdict(self.check_role_order(index, key));
         self.record_verdict(verdict);
+        let verdict = self.check_rented_task(index, key);
+        self.record_verdict(verdict);
 
         let boot = self.power_cycle(index);
         let machine = &mut self.machines[index];

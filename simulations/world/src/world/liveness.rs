@@ -33,7 +33,7 @@ const MAX_STALL_MS: u64 = 60_000;
 /// Time after healing at which endless jobs are cancelled.
 const CANCEL_AFTER_MS: u64 = 10_000;
 /// Time after healing by which the run must end.
-const END_WITHIN_MS: u64 = 900_000;
+const END_WITHIN_MS: u64 = 1_800_000;
 /// Interval between comparisons of the masters' states.
 const COMPARE_EVERY_MS: u64 = 3_000;
 /// Time after healing at which masters and machines restart, and then agents.
@@ -80,7 +80,7 @@ impl ChaosSim<'_> {
         self.check_master_discovery();
         let verdict = self.advance_pods();
         self.record_verdict(verdict);
-        if now % COMPARE_EVERY_MS < CHECK_INTERVAL_MS {
+        if now % (COMPARE_EVERY_MS * self.options.slowdown()) < CHECK_INTERVAL_MS {
             self.compare_states();
         }
         if let Some(replay) = &self.replay {
@@ -384,6 +384,7 @@ impl ChaosSim<'_> {
                 lines.push(format!("machine {} keeps {keys:?}", machine.number));
             }
         }
+        lines.push(format!("{:?}", state.operations));
         lines.extend(self.pods.describe_unfinished());
         lines.push(format!("changing {:?}", self.member_change));
         lines.join("; ")

@@ -282,7 +282,7 @@ impl ChaosSim<'_> {
                 self.calendar
                     .schedule_in(FETCH_AFTER_GAP_MS, ChaosEvent::HistoryFetch(master));
             }
-            Effect::Provide { node, request, .. } => self.call_provider(master, node, request),
+            Effect::CallProvider(call) => self.call_provider(master, *call),
             Effect::AskStore(request) => self.ask_store(master, request),
             Effect::Publish(_) if self.hosts[host_index].cluster == ClusterKind::Impostor => {}
             Effect::Publish(events) => {
@@ -390,7 +390,7 @@ impl ChaosSim<'_> {
         }
 
         let delay = self.rng.master.between(0, rates.latency_max_ms);
-        self.set_pool_target(&mut plan);
+        self.set_pool_target(view, &mut plan);
         let plan = Some(Box::new(plan));
         let event = ChaosEvent::PolicyAnswers {
             master,
@@ -521,7 +521,7 @@ fn effect_class(effect: &Effect) -> u64 {
         Effect::SendAgent { .. } | Effect::CloseAgent { .. } => 2,
         Effect::AskPolicy { .. } => 3,
         Effect::Reply { .. } => 4,
-        Effect::Provide { .. } => 6,
+        Effect::CallProvider(_) => 6,
         Effect::AskStore(_) => 7,
         // These share a store, so a lookup must see earlier appends.
         Effect::AppendHistory(..) | Effect::Read(_) | Effect::HistoryGap { .. } => 5,

@@ -3,7 +3,8 @@
 //! | area | modules |
 //! | --- | --- |
 //! | masters | `masters` (replicas), `peers` (messages, history), `operations` (membership), `restore` (backups) |
-//! | nodes | `agents`, `keepers` (processes), `streams` (connections), `discovery` (of masters), `pool` (a provider) |
+//! | nodes | `agents`, `keepers` (processes), `streams` (connections), `discovery` (of masters) |
+//! | pools | `pool` (up and down scripts), `cloud` (a pool of the site file) |
 //! | storage | `checkpoints` (on disks, and resuming), `object_store` (uploads, commits, pruning) |
 //! | clients | `clients` (calls and their checks), `workflows`, `services`, `notifications`, `pods`, `steps` |
 //! | workloads | `batch` (scripts), `resizing` (elastic jobs), `roles`, `teams`, `replay` (recorded traces) |
@@ -13,6 +14,7 @@ pub(crate) mod agents;
 mod batch;
 mod checkpoints;
 mod clients;
+mod cloud;
 mod discovery;
 mod event;
 mod faults;
@@ -137,6 +139,7 @@ pub(crate) struct ChaosSim<'p> {
     /// The leader will be interrupted at one of the next steps of an operation.
     interruption_armed: bool,
     pool: pool::PoolModel,
+    cloud: cloud::CloudModel,
     store: object_store::StoreModel,
     restore: restore::RestoreProgress,
     /// Log index by which the latest membership change was applied.
@@ -309,6 +312,7 @@ impl ChaosSim<'_> {
             network: self.network.counts,
             jobs,
             durable_paths: self.store.reached,
+            cloud_cases: self.cloud.counts,
             violation: self.violation,
             lines: self.log.lines(),
         }

@@ -17,7 +17,7 @@ use crate::client::SimClient;
 use crate::disk::DiskSpeed;
 use crate::machine::SimMachine;
 use crate::network::NetworkRates;
-use crate::options::{LocalDelays, PolicyRates, SeedOptions};
+use crate::options::{LocalDelays, PolicyRates, PoolScenario, SeedOptions};
 use crate::workload::{ChaosWorkload, ExitPattern, PlannedJob, ProcessBehaviour};
 use crate::workload_sim::direct_log;
 use crate::workload_sim::run_digest::RunDigest;
@@ -228,6 +228,7 @@ pub(super) fn fault_free_options(seed: u64, masters: usize, latency: &MaxLatenci
         clients: 0,
         jobs: 0,
         gang: 0,
+        pool: PoolScenario::Scripts,
         safety_ms: u64::MAX,
         tick_ms: 50,
         snapshot_entries: 5_000,

@@ -29,8 +29,9 @@ impl ChaosSim<'_> {
     /// Takes a backup on the first call, and destroys the masters on the second. Returns whether it destroyed them.
     pub(super) fn back_up_or_lose_masters(&mut self) -> bool {
         // The models that cannot be rewound add either clients after the operator, or a pool.
-        let has_other_models =
-            self.clients.len() > self.operator() + 1 || !self.replica_config.pools.is_empty();
+        let has_other_models = self.clients.len() > self.operator() + 1
+            || !self.replica_config.pools.is_empty()
+            || self.cloud.is_enabled();
         let due_ms = self.now() + OUTAGE_MS;
         let outlasts_faults = due_ms >= self.options.safety_ms;
         if has_other_models || self.restore.due_ms.is_some() || outlasts_faults {

@@ -8,6 +8,7 @@ use berth_replica::{Bootstrap, ReplicaConfig};
 use berth_state::State;
 use berth_types::{MasterId, NodeSpec};
 
+use super::cloud::CloudModel;
 use super::object_store::StoreModel;
 use super::{AppliedState, CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, RngStreams, RunCounters};
 use crate::ChaosPolicyFactory;
@@ -19,7 +20,7 @@ use crate::event_queue::EventQueue;
 use crate::machine::SimMachine;
 use crate::master_host::{ClusterKind, MasterHost};
 use crate::network::SimNetwork;
-use crate::options::SeedOptions;
+use crate::options::{PoolScenario, SeedOptions};
 use crate::rng::SimRng;
 use crate::stream::AgentStreams;
 use crate::workload::{self, ChaosWorkload};
@@ -59,13 +60,17 @@ impl<'p> ChaosSim<'p> {
 
         let mut sim = ChaosSim::empty(options, workload, policies, verbose);
         sim.add_object_store(nodes.len());
+        sim.add_cloud();
         sim.add_masters();
         sim.add_machines(nodes, &mut rng);
         sim.add_clients();
-        sim.add_services();
-        sim.add_notification_sender();
-        sim.add_pods();
-        sim.add_steps();
+        // These clients call so often that a long run would be costly.
+        if sim.options.pool != PoolScenario::Autoscaled {
+            sim.add_services();
+            sim.add_notification_sender();
+            sim.add_pods();
+            sim.add_steps();
+        }
         sim.add_pool();
         let has_budgets = true;
         sim.change_teams(has_budgets);
@@ -120,6 +125,7 @@ impl<'p> ChaosSim<'p> {
             member_call_queued_ms: 0,
             interruption_armed: false,
             pool: Default::default(),
+            cloud: CloudModel::new(seed),
             store: StoreModel::new(seed),
             restore: Default::default(),
             member_change_index: 0,
@@ -228,7 +234,7 @@ impl<'p> ChaosSim<'p> {
         for first_job in 0..count {
             self.clients.push(SimClient {
                 unsubmitted: (first_job..jobs).step_by(count).collect(),
-                think_ms: think_ms.clamp(20, 2_000),
+                think_ms: think_ms.clamp(20, 2_000 * self.options.slowdown()),
                 ..SimClient::default()
             });
         }
@@ -262,12 +268,14 @@ fn replica_config(options: &SeedOptions) -> ReplicaConfig {
     } else {
         (10, 2)
     };
+    let defaults = ReplicaConfig::default();
     ReplicaConfig {
         tick_ms: options.tick_ms,
         election_ticks,
         heartbeat_ticks,
         snapshot_entries: options.snapshot_entries,
         keep_entries: options.keep_entries,
-        ..ReplicaConfig::default()
+        round_tick_ms: defaults.round_tick_ms * options.slowdown(),
+        ..defaults
     }
 }

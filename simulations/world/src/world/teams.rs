@@ -45,6 +45,7 @@ impl ChaosSim<'_> {
         }
         let mut config = SiteConfig {
             queues,
+            pools: self.cloud.site_pools(),
             ..SiteConfig::default()
         };
 
