@@ -59,7 +59,7 @@ impl SteadyClock {
     }
 }
 
-fn unix_ms(wall: SystemTime) -> u64 {
+pub(crate) fn unix_ms(wall: SystemTime) -> u64 {
     millis(wall.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO))
 }
 

@@ -7,6 +7,7 @@ mod attach;
 pub(crate) mod auth;
 pub(crate) mod backup;
 mod cluster;
+mod deadline_warning;
 mod dependencies;
 mod impersonation;
 mod inherited_checkpoints;

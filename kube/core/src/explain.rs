@@ -14,8 +14,17 @@ use crate::write::{ApiCall, ApiVerb};
 pub(crate) const WAITING: &str = "Waiting";
 /// Cluster autoscalers add nodes for this reason, so it is never used for a quota.
 const UNSCHEDULABLE: &str = "Unschedulable";
-/// The leader's reason codes that make a pod [`UNSCHEDULABLE`].
-const CAPACITY_CODES: [&str; 4] = ["Resources", "Priority", "ReqNodeNotAvail", "BadConstraints"];
+/// The leader's reason codes that make a pod [`UNSCHEDULABLE`]. A pod that waits for booting or spot nodes needs no others.
+const CAPACITY_CODES: [&str; 8] = [
+    "Resources",
+    "Priority",
+    "ReqNodeNotAvail",
+    "BadConstraints",
+    "NoCapacity",
+    "ProviderError",
+    "PoolPaused",
+    "PoolMaxNodes",
+];
 const MAX_LISTED_REASONS: usize = 8;
 const MAX_EVENT_BYTES: usize = 1_000;
 const MAX_WRITES_PER_SWEEP: usize = 200;

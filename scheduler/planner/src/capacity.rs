@@ -91,6 +91,8 @@ pub struct ClusterCapacity {
     pub(crate) nodes: Vec<NodeCapacity>,
     pub(crate) classes: Vec<NodeClass>,
     pub(crate) domains: Arc<TopologyDomains>,
+    /// The zones of rented nodes.
+    pub(crate) zones: BTreeSet<String>,
     pub(crate) models: Arc<GpuModelTable>,
     pub(crate) free: FreeCapacity,
     /// `None` until the first backfill reservation is made.
@@ -157,6 +159,10 @@ impl ClusterCapacity {
             domains: Arc::new(TopologyDomains::from_nodes(
                 &nodes.iter().map(|node| &*node.record).collect::<Vec<_>>(),
             )),
+            zones: classes
+                .iter()
+                .filter_map(|class| class.spec.zone().map(str::to_owned))
+                .collect(),
             models: Arc::new(GpuModelTable::from_classes(&classes)),
             free: FreeCapacity::build(amounts, &nodes, classes.len()),
             nodes,

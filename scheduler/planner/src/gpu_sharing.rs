@@ -6,6 +6,7 @@ use berth_types::{JobId, TaskPlacement};
 
 use crate::capacity::shape::RequestShape;
 use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::deadlines::slack::is_near_deadline;
 use crate::evict::live_placements;
 use crate::guarantees::preemption::{can_restart_losslessly, needs_checkpoint};
 use crate::place::{JobPlacement, slots};
@@ -45,6 +46,8 @@ impl SchedulingRound<'_> {
         // The guest could outlast its host, and so delay a job that has reserved the node.
         let is_reserved = reserved.any(|node| tasks.iter().any(|task| task.node == *node));
         if is_reserved
+            || is_near_deadline(self.view, host)
+            || is_near_deadline(self.view, guest)
             || self.is_head_blocking
             || !self.team_allows(guest, &tasks)
             || guest.spec.min_milligpu() > self.headroom(guest)
@@ -83,7 +86,7 @@ impl SchedulingRound<'_> {
             self.plan.stats.refused += 1;
             return;
         };
-        if !can_restart_losslessly(self.view, victim) {
+        if !can_restart_losslessly(self.view, victim) || is_near_deadline(self.view, victim) {
             return;
         }
         self.queues.record_eviction(victim);

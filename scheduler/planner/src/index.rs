@@ -21,6 +21,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use crate::backfill::release::{self, ReleaseTime, RuntimeSource};
+use crate::deadlines::slack::deadline_key_ms;
 use allocations::{AllocationsByQueue, JobAllocation};
 use pending::PendingIndex;
 pub(crate) use shortest::RuntimeMeasure;
@@ -175,6 +176,7 @@ pub struct JobIndex {
     preemptible: OnceCell<IncrementalIndex<JobId>>,
     borrowers: OnceCell<IncrementalIndex<JobId>>,
     missing_workers: OnceCell<IncrementalIndex<JobId>>,
+    deadlines: OnceCell<IncrementalIndex<(u64, JobId)>>,
     allocations: OnceCell<IncrementalIndex<JobAllocation, AllocationsByQueue>>,
     overdue: OnceCell<IncrementalIndex<(RequestKey, PendingKey), RequestGroupMap>>,
     /// Jobs outside the plain request groups whose begin time or back-off has passed.
@@ -237,6 +239,7 @@ impl JobIndex {
         diff.apply_to(&mut self.preemptible);
         diff.apply_to(&mut self.borrowers);
         diff.apply_to(&mut self.missing_workers);
+        diff.apply_to(&mut self.deadlines);
         // The pending index is derived from `allocations` and `eligible`, so it needs to know their expiries.
         let mut expired = diff.apply_to(&mut self.allocations);
         diff.apply_to(&mut self.overdue);
@@ -361,6 +364,17 @@ impl JobIndex {
         self.running_index(&self.missing_workers, state, |_, job, _| {
             (job.lacks_workers().then_some(job.id), NEVER)
         })
+    }
+
+    /// Pending and running jobs with a deadline, ordered by [`deadline_key_ms`].
+    pub(crate) fn deadlines(&self, state: &State) -> &BTreeSet<(u64, JobId)> {
+        let rule: EntryRule<(u64, JobId)> =
+            |_, job, _| (deadline_key_ms(job).map(|key_ms| (key_ms, job.id)), NEVER);
+        self.is_used.set(true);
+        let index = self
+            .deadlines
+            .get_or_init(|| IncrementalIndex::build(state, self.now_ms, state.jobs.values(), rule));
+        &index.store
     }
 
     pub(crate) fn allocations(&self, state: &State) -> &AllocationsByQueue {

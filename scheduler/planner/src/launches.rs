@@ -1,13 +1,62 @@
-//! Checks the launches that a policy proposes.
+//! Checks the launches that a policy proposes, and adds those that deadlines need.
 
 use std::collections::BTreeMap;
 
 use crate::Plan;
+use crate::deadlines::RentalFilter;
 use crate::policy::{ClusterSnapshot, LaunchRequest};
+use crate::round::SchedulingRound;
+
+impl SchedulingRound<'_> {
+    /// Gives the plan, which has the proposal's pool targets, its launches. Those for deadlines go first.
+    pub(crate) fn add_launches(&mut self, proposed: &[LaunchRequest]) {
+        let claims = std::mem::take(&mut self.deadlines.claims);
+        let mut launches = claims.launches;
+        // The job may have got owned nodes since, or have been rejected.
+        launches.retain(|launch| launch.job.is_none_or(|job| !self.decided.contains(&job)));
+        let (overruled, allowed): (Vec<_>, Vec<_>) = proposed.iter().cloned().partition(|launch| {
+            let filter = launch.job.and_then(|job| self.deadlines.filters.get(&job));
+            let is_served = launch.job.is_some_and(|job| claims.jobs.contains(&job));
+            is_served
+                || (filter == Some(&RentalFilter::NoSpot) && launch.offering.is_spot())
+                || claims.surplus.contains_key(&launch.pool)
+        });
+
+        for pool in self.view.pools.iter() {
+            let count = |launches: &[LaunchRequest]| {
+                let own = launches.iter().filter(|launch| launch.pool == pool.name);
+                own.fold(0u32, |sum, launch| sum.saturating_add(launch.count))
+            };
+            let size = pool.nodes + pool.provisioning;
+            let forced = count(&launches);
+            let target = match claims.surplus.get(&pool.name) {
+                Some(_) if forced > 0 => size + forced,
+                Some(surplus) => {
+                    // The leader releases any idle nodes that are not kept.
+                    let nodes = self.view.state.nodes.values();
+                    let own = nodes.filter(|node| pool.owns(&node.spec));
+                    self.plan.keep_nodes.extend(own.map(|node| node.id));
+                    self.plan.keep_nodes.retain(|node| !surplus.contains(node));
+                    size.saturating_sub(u32::try_from(surplus.len()).unwrap_or(u32::MAX))
+                }
+                None if claims.awaited.contains(&pool.name) || count(&overruled) > 0 => {
+                    let wanted = self.plan.pools.get(&pool.name).copied().unwrap_or(size);
+                    wanted.saturating_sub(count(&overruled)).max(size) + forced
+                }
+                None => continue,
+            };
+            let target = target.min(pool.max_nodes).max(pool.min_nodes);
+            self.plan.pools.insert(pool.name.clone(), target);
+        }
+        self.plan.keep_nodes.extend(claims.held);
+        launches.extend(allowed);
+        plan_launches(self.view, &launches, &mut self.plan);
+    }
+}
 
 /// Copies the valid launches into a plan that has its pool targets. A refused launch takes its nodes out of the target,
 /// since they would otherwise come one by one and on demand.
-pub(crate) fn plan_launches(view: &ClusterSnapshot, launches: &[LaunchRequest], plan: &mut Plan) {
+fn plan_launches(view: &ClusterSnapshot, launches: &[LaunchRequest], plan: &mut Plan) {
     let mut growth: BTreeMap<&str, u32> = BTreeMap::new();
     let mut refused = Vec::new();
     for launch in launches {

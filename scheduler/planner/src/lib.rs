@@ -6,10 +6,10 @@
 //! returns a [`Plan`]. The same snapshot and proposal always give the same plan, whatever a [`Planner`] has cached.
 //!
 //! ```text
-//! nominations that are ready -> drains, scaling requests -> the proposal in order -> lending -> Plan
-//!                                                             |  fits: a bundle
-//!                                                             |  first that does not: a backfill reservation
-//!                                                             `  later jobs: only if they do not delay it
+//! nominations that are ready -> deadlines, drains, scaling -> the proposal in order -> lending -> Plan
+//!                                                               |  fits: a bundle
+//!                                                               |  first that does not: a backfill reservation
+//!                                                               `  later jobs: only if they do not delay it
 //! ```
 //!
 //! Start reading at `round.rs` (the main loop), then `capacity.rs` (free resources), `place.rs` (placement) and
@@ -34,6 +34,7 @@ pub mod policy;
 mod backfill;
 mod background;
 mod capacity;
+mod deadlines;
 mod evict;
 mod explain;
 mod gpu_sharing;
@@ -72,6 +73,7 @@ pub use capacity::models::GpuModel;
 pub use capacity::shape::{RequestShape, ShapeId, ShapeTable};
 pub use capacity::what_if::WhatIfCluster;
 pub use capacity::{BackfillMask, ClusterCapacity};
+pub use deadlines::slack::{changeover_ms, deadline_slack_ms, remaining_work_ms};
 pub use evict::cost::{lost_gpu_ms, resize_cost_ms, restart_cost_ms, would_lose_work};
 pub use evict::search::{VictimCandidate, VictimSearch};
 pub use evict::{is_evictable, live_placements};

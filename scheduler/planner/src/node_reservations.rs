@@ -144,12 +144,19 @@ impl<'a> SchedulingRound<'a> {
     /// Excludes exactly the nodes of these reservations and holds.
     pub(crate) fn set_exclusions(&mut self, bits: u64, holds: Vec<usize>) {
         let (current_bits, current_holds) = &self.exclusions;
-        if bits == *current_bits && holds == *current_holds {
-            return;
+        if bits != *current_bits || holds != *current_holds {
+            self.replace_exclusions(bits, holds);
         }
+    }
+
+    /// The nodes that are claimed for a deadline are always excluded.
+    pub(crate) fn replace_exclusions(&mut self, bits: u64, holds: Vec<usize>) {
         let mut indexes = reserved_nodes(&self.capacity, &self.view.state, bits);
         let held = self.held_nodes(&holds).into_iter();
         indexes.extend(held.filter_map(|node| self.capacity.node_index(node)));
+        let claims = &self.deadlines.claims;
+        let claimed = claims.held.iter().chain(claims.surplus.values().flatten());
+        indexes.extend(claimed.filter_map(|node| self.capacity.node_index(*node)));
         self.capacity.set_excluded(indexes);
         self.exclusions = (bits, holds);
     }

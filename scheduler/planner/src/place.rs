@@ -21,6 +21,7 @@ pub(crate) mod locality;
 pub(crate) mod relocate;
 pub(crate) mod slots;
 pub(crate) mod spare;
+mod zones;
 
 use berth_types::{MILLI, Rank, TaskPlacement, TopologyLayer, hostlist};
 
@@ -62,6 +63,24 @@ impl PlacementSpread {
 
 /// Places a job with `sizes` workers per group. Adds the number of nodes examined to `checks`.
 pub fn place(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    sizes: &[u32],
+    mask: BackfillMask,
+    checks: &mut u64,
+) -> Option<JobPlacement> {
+    let found = place_across_zones(capacity, shape, sizes, mask, checks)?;
+    if !capacity.spans_zones(&found.tasks) {
+        return Some(found);
+    }
+    let by_zone = capacity.zones.iter().filter_map(|zone| {
+        let shape = capacity.restrict_to_zone(shape, zone);
+        place_across_zones(capacity, &shape, sizes, mask, checks)
+    });
+    by_zone.min_by_key(|placement| placement.spread)
+}
+
+fn place_across_zones(
     capacity: &ClusterCapacity,
     shape: &RequestShape<'_>,
     sizes: &[u32],
@@ -232,6 +251,7 @@ fn largest_in_range(
     // For a single group without a topology constraint, counting the free slots gives the size directly.
     if let ([group], [size]) = (shape.groups, sizes.as_mut_slice())
         && shape.within().is_none()
+        && !capacity.has_several_zones()
     {
         let candidates =
             GreedySearch::new(capacity, shape, mask, checks).candidates(0, None, max_sizes[0]);

@@ -17,6 +17,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::estimate::JobEstimates;
 use crate::{GpuModel, PlacementScorer, RuntimePredictions};
 
+pub use berth_state::pools::is_pool_node_name;
 pub use berth_types::pool::POOL_LABEL;
 pub use offerings::{CapacityObservation, CapacityOutcome, LaunchRequest, PoolOffering, PoolWait};
 pub use verdict::{FallbackReason, GuardVerdict};
@@ -146,13 +147,6 @@ pub fn belongs_to_pool(pool: &str, node: &NodeSpec) -> bool {
     label.is_some_and(|label| label == pool) || is_pool_node_name(pool, &node.name)
 }
 
-/// True if `node` has the form `<pool>-<number>`, which the leader uses for a pool's nodes.
-pub fn is_pool_node_name(pool: &str, node: &str) -> bool {
-    node.strip_prefix(pool)
-        .and_then(|rest| rest.strip_prefix('-'))
-        .is_some_and(|number| number.parse::<u32>().is_ok())
-}
-
 /// A policy's answer: what should run, most important first.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Proposal {
@@ -167,6 +161,9 @@ pub struct Proposal {
     pub pools: BTreeMap<String, u32>,
     /// How pools grow to their targets, most important first. Other growth takes the cheapest available on-demand offering.
     pub launches: Vec<LaunchRequest>,
+    /// Jobs that should wait for spot nodes, with the pool. As far as their deadlines allow, they do not start on rented
+    /// on-demand nodes, and those with a deadline leave such nodes at a checkpoint.
+    pub waits_for_spot: BTreeMap<JobId, String>,
     /// Idle nodes to keep when their pool shrinks, such as those waiting for the other nodes of a gang.
     pub keep_nodes: BTreeSet<NodeId>,
     /// When the policy wants another round even if nothing happens.

@@ -15,11 +15,11 @@ use crate::capacity::cache::CapacityCache;
 use crate::capacity::memory::MaxFreeMemory;
 use crate::capacity::shape::{ShapeId, ShapeTable};
 use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::deadlines::DeadlineMask;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::holds::CapacityHolds;
 use crate::guarantees::overload::QueueOverload;
 use crate::index::pending::{PendingTeamQueue, RequestGroupRef};
-use crate::launches::plan_launches;
 use crate::node_reservations::reservation_or_suspension_wait;
 use crate::place::JobPlacement;
 use crate::policy::{ClusterSnapshot, PolicyAction, PriorityPreemption, Proposal, ProposedBundle};
@@ -84,7 +84,8 @@ pub(crate) struct SchedulingRound<'a> {
     overdue_groups: Option<BTreeMap<TeamQueueKey<'a>, Vec<RequestGroupRef<'a>>>>,
     pub(crate) max_free_memory: MaxFreeMemory,
     /// The latest result of `requested_shape`.
-    last_shape: Option<(JobId, ShapeId)>,
+    pub(crate) last_shape: Option<(JobId, ShapeId)>,
+    pub(crate) deadlines: DeadlineMask,
     pub(crate) reservations: Vec<ActiveReservation>,
     /// Blocked jobs, in order, whose backfill reservations are postponed until another job fits.
     pub(crate) deferred: Vec<(&'a Job, ShapeId)>,
@@ -152,6 +153,7 @@ impl<'a> SchedulingRound<'a> {
             overdue_groups: None,
             max_free_memory: MaxFreeMemory::default(),
             last_shape: None,
+            deadlines: DeadlineMask::default(),
             reservations: Vec::new(),
             deferred: Vec::new(),
             index,
@@ -199,6 +201,7 @@ impl<'a> SchedulingRound<'a> {
         // An alarm means that an invariant of the state is broken, so no job is started or stopped.
         if self.view.state.alarm.is_none() {
             self.start_nominated(Some(proposal));
+            self.apply_deadline_mask(proposal);
             self.evict_drained();
             self.resize_scaled();
             self.replace_missing_workers();
@@ -221,6 +224,7 @@ impl<'a> SchedulingRound<'a> {
         }
 
         self.set_pool_targets_and_wake(proposal);
+        self.explain_pool_waits(proposal);
         self.wake_for_node_reservations();
         if let Some(begin_ms) = self.index.next_begin_ms(&self.view.state) {
             self.request_round_by(begin_ms);
@@ -351,8 +355,8 @@ impl<'a> SchedulingRound<'a> {
             let target = target.min(pool.max_nodes).max(pool.min_nodes);
             self.plan.pools.insert(name.clone(), target);
         }
-        plan_launches(self.view, &proposal.launches, &mut self.plan);
         self.plan.keep_nodes.clone_from(&proposal.keep_nodes);
+        self.add_launches(&proposal.launches);
         let Some(mut wake_ms) = proposal.wake_ms.filter(|&at_ms| at_ms > self.view.now_ms) else {
             return;
         };
@@ -456,6 +460,9 @@ impl<'a> SchedulingRound<'a> {
     }
 
     fn models_to_avoid(&self, job: JobId) -> Option<&[GpuModel]> {
+        if self.deadlines.filters.contains_key(&job) {
+            return None;
+        }
         let proposed = self.avoided_models?.get(&job);
         self.declined_models
             .get(&job)
@@ -489,7 +496,14 @@ impl<'a> SchedulingRound<'a> {
                     .is_none()
                 && self.fits_when_empty(*fixed)
         };
-        let shape = fixed.filter(is_possible).unwrap_or(shape);
+        let mut shape = fixed.filter(is_possible).unwrap_or(shape);
+        if let Some(filter) = self.deadlines.filters.get(&job.id) {
+            shape = self
+                .shapes
+                .with_filter(shape, *filter, &self.capacity.classes);
+            self.memos
+                .resize_with(self.shapes.len(), ShapeMemo::default);
+        }
         self.last_shape = Some((job.id, shape));
         shape
     }

@@ -8,7 +8,7 @@ use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_state::apply::scale::{scaled_spec, workers_text};
 use berth_state::command::Command;
-use berth_state::{JobKind, query, resolve};
+use berth_state::{JobKind, resolve};
 
 impl Leader<'_> {
     /// Builds the command, or fails if the cluster could never fit the job at that size.
@@ -45,7 +45,8 @@ impl Leader<'_> {
             .map_err(|rejection| rejection.to_api())?;
         // A restart cannot use the nodes that have left its queue meanwhile.
         let new_spec = resolve::at_next_start(self.state, new_spec);
-        query::can_ever_fit(&self.with_full_pools(), &new_spec)
+        self.grown_cluster()
+            .check_fit(&new_spec)
             .map_err(|errors| ApiError::validation("JOB_NEVER_FITS", errors))?;
         // A job above a lowered limit may still shrink.
         let grows = min_workers > spec.groups[usize::from(group)].min_workers;

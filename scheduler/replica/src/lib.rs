@@ -50,6 +50,7 @@ mod membership;
 mod node_admin;
 mod notifications;
 mod peer;
+mod pool_admission;
 mod pools;
 mod proposals;
 mod queue_typos;

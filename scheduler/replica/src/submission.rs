@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use berth_api::{AcceptedWorkflow, Request, Response};
 use berth_state::command::{Command, WorkflowSubmission};
+use berth_state::pools::GrownCluster;
 use berth_state::{Job, State, codec, query, resolve};
 use berth_types::cluster_version::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::{
@@ -37,7 +38,7 @@ impl Leader<'_> {
         let spec = if self.state.submissions.contains_key(&key) {
             Arc::clone(spec)
         } else {
-            let mut admitted = admit_job(&self.with_full_pools(), spec)
+            let mut admitted = admit_job(&self.grown_cluster(), spec)
                 .map_err(|(reason, errors)| ApiError::validation(reason, errors))?;
             self.mark_site_checkpoints(&mut admitted);
             admitted
@@ -56,7 +57,7 @@ impl Leader<'_> {
         let workflow = if self.state.submissions.contains_key(&key) {
             Arc::clone(workflow)
         } else {
-            let mut admitted = admit_workflow(&self.with_full_pools(), workflow)?;
+            let mut admitted = admit_workflow(&self.grown_cluster(), workflow)?;
             for job in &mut admitted.jobs {
                 self.mark_site_checkpoints(&mut job.spec);
             }
@@ -117,7 +118,8 @@ impl Leader<'_> {
         if let Some(pre_start) = pre_start
             && (pre_start.needs_readmission() || pre_start.admitted.is_some())
         {
-            let state = self.with_full_pools();
+            let cluster = self.grown_cluster();
+            let state = cluster.state_for(&job.spec);
             let updated = |job: &Job| {
                 let mut spec = resolve::with_request(&state, &job.spec);
                 update.apply(&mut spec);
@@ -127,7 +129,7 @@ impl Leader<'_> {
                 resolve::check_queues(&state, &updated(job))
                     .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;
             }
-            let admitted = admit_to_first_queue(&state, &updated(job))
+            let admitted = admit_to_first_queue(&cluster, &updated(job))
                 .map_err(|(reason, errors)| ApiError::validation(reason, errors))?;
             // An array's pending elements move with it, and may have settings of their own.
             let changes_whole_job = job.id == id;
@@ -168,7 +170,11 @@ fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<Job
 }
 
 /// Validates a new job, and returns the spec to write to the log.
-fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, AdmissionError> {
+fn admit_job(
+    cluster: &GrownCluster<'_>,
+    spec: &Arc<JobSpec>,
+) -> Result<Arc<JobSpec>, AdmissionError> {
+    let state = cluster.state;
     let mut spec = Arc::clone(spec);
     // A caller may resubmit a spec that it was shown. Remove what the masters added, so that a QOS does not raise the
     // priority twice.
@@ -178,7 +184,7 @@ fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Admissi
         spec.requested = None;
     }
     resolve::check_queues(state, &spec).map_err(|errors| ("QUEUE_REFUSES", errors))?;
-    let mut spec = admit_to_first_queue(state, &spec)?;
+    let mut spec = admit_to_first_queue(cluster, &spec)?;
     clear_unsupported_fields(&mut spec, state.cluster_version);
     // The rest of the gang already holds GPUs and waits for these pods, so they go first.
     if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
@@ -212,39 +218,42 @@ fn clear_unsupported_fields(spec: &mut Arc<JobSpec>, cluster_version: u32) {
 
 /// Admits the job to the first of its queues that accepts it. If none does, returns the first queue's error.
 fn admit_to_first_queue(
-    state: &State,
+    cluster: &GrownCluster<'_>,
     spec: &Arc<JobSpec>,
 ) -> Result<Arc<JobSpec>, AdmissionError> {
-    admit_to_queue(state, spec, &spec.queue).or_else(|error| {
+    admit_to_queue(cluster, spec, &spec.queue).or_else(|error| {
         let mut others = spec.queues().filter(|queue| *queue != spec.queue);
         others
-            .find_map(|queue| admit_to_queue(state, spec, queue).ok())
+            .find_map(|queue| admit_to_queue(cluster, spec, queue).ok())
             .ok_or(error)
     })
 }
 
 /// Checks that the job is valid and could ever fit on the queue's nodes, and resolves its spec for that queue.
 fn admit_to_queue(
-    state: &State,
+    cluster: &GrownCluster<'_>,
     spec: &Arc<JobSpec>,
     queue: &str,
 ) -> Result<Arc<JobSpec>, AdmissionError> {
     let invalid = |errors| ("JOB_INVALID", errors);
-    let spec =
-        &resolve::in_queue(state, spec, queue).map_err(|errors| ("QUEUE_REFUSES", errors))?;
+    let spec = &resolve::in_queue(cluster.state, spec, queue)
+        .map_err(|errors| ("QUEUE_REFUSES", errors))?;
+    let state = &*cluster.state_for(spec);
     let errors = berth_template::validate_job(spec);
     if !errors.is_empty() {
         return Err(invalid(errors));
     }
     queue_typos::check_queue_name(state, spec).map_err(|error| invalid(vec![error]))?;
-    check_inherited_checkpoints(state, spec).map_err(|error| invalid(vec![error]))?;
+    check_inherited_checkpoints(cluster.state, spec).map_err(|error| invalid(vec![error]))?;
     secrets::validate(state, spec).map_err(invalid)?;
     let spec = query::resolve_gpu_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
     let spec = resolve::with_layouts(state, &spec).map_or(spec, Arc::new);
     if let Some(error) = resolve::user_limit_error(state, &spec) {
         return Err(("QUEUE_REFUSES", vec![error]));
     }
-    query::can_ever_fit(state, &spec).map_err(|errors| ("JOB_NEVER_FITS", errors))?;
+    cluster
+        .check_fit(&spec)
+        .map_err(|errors| ("JOB_NEVER_FITS", errors))?;
     Ok(spec)
 }
 
@@ -289,12 +298,15 @@ fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), Vali
     Ok(())
 }
 
-fn admit_workflow(state: &State, workflow: &WorkflowSpec) -> Result<WorkflowSpec, ApiError> {
+fn admit_workflow(
+    cluster: &GrownCluster<'_>,
+    workflow: &WorkflowSpec,
+) -> Result<WorkflowSpec, ApiError> {
     let mut admitted = workflow.clone();
     let mut reason = None;
     let mut errors = Vec::new();
     for (index, job) in admitted.jobs.iter_mut().enumerate() {
-        match admit_job(state, &job.spec) {
+        match admit_job(cluster, &job.spec) {
             Ok(spec) => job.spec = spec,
             Err((job_reason, job_errors)) => {
                 reason.get_or_insert(job_reason);

@@ -20,7 +20,9 @@ use berth_types::{
 use super::access::denied;
 use super::admission::{self, is_admin};
 use super::store_probes::SubmissionStores;
-use super::{dependencies, inherited_checkpoints, script_payloads, stored_checkpoints};
+use super::{
+    deadline_warning, dependencies, inherited_checkpoints, script_payloads, stored_checkpoints,
+};
 use crate::chunk_store;
 use crate::shared::MasterContext;
 
@@ -69,6 +71,7 @@ pub(super) async fn submit_job(
     }
 
     let may_lose_output = matches!(&call, ApiRequest::Submit { spec, .. } if shared.output_loss.concerns(shared, spec));
+    let deadlines = deadline_warning::jobs_with_deadlines(&call);
     let response = match resolved {
         Ok(()) => admission::submit(shared, call, is_admin(caller)).await?,
         Err(error) => admission::refuse_unless_accepted(shared, &call, error).await?,
@@ -77,6 +80,14 @@ pub(super) async fn submit_job(
     crate::audit::set_object(|| Some(format!("job {}", response.job)));
     if may_lose_output {
         response.warning = Box::pin(shared.output_loss.warning(shared)).await;
+    }
+    if !deadlines.is_empty() {
+        Box::pin(deadline_warning::append(
+            shared,
+            &deadlines,
+            &mut response.warning,
+        ))
+        .await;
     }
     Ok(response)
 }
@@ -110,6 +121,7 @@ pub(super) async fn submit_workflow(
         workflow: Arc::new(workflow),
         earlier,
     };
+    let deadlines = deadline_warning::jobs_with_deadlines(&call);
     if let Err(error) = resolved {
         return admission::refuse_unless_accepted(shared, &call, error)
             .await?
@@ -127,6 +139,14 @@ pub(super) async fn submit_workflow(
             let mut response = v1::SubmitWorkflowResponse::try_from(response)?;
             if may_lose_output {
                 response.warning = shared.output_loss.warning(shared).await;
+            }
+            if !deadlines.is_empty() {
+                Box::pin(deadline_warning::append(
+                    shared,
+                    &deadlines,
+                    &mut response.warning,
+                ))
+                .await;
             }
             Ok(response)
         }

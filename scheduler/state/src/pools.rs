@@ -1,6 +1,8 @@
 //! What the log knows about each pool, beside the [records of its instances](PoolInstance).
 
+mod admission;
 mod spending;
+mod templates;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Node, State};
 
+pub use admission::GrownCluster;
 pub use spending::PoolSpending;
+pub use templates::{is_pool_node_name, nodes_needed};
 
 /// This many launches in a row with a failed boot pause a pool of the site file.
 pub const MAX_FAILED_LAUNCHES: usize = 3;

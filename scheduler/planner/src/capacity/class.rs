@@ -1,4 +1,4 @@
-//! Node classes: nodes that no request can tell apart, since they have the same labels, CPUs, GPUs and GPU links.
+//! Node classes: nodes that no request can tell apart, since they have the same labels, offering, CPUs, GPUs and GPU links.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -71,6 +71,7 @@ impl Ord for NodeClassKey<'_> {
             .then_with(|| self.spec.millicpu.cmp(&other.spec.millicpu))
             .then_with(|| self.spec.labels.cmp(&other.spec.labels))
             .then_with(|| self.spec.admission.cmp(&other.spec.admission))
+            .then_with(|| self.spec.cloud.cmp(&other.spec.cloud))
             .then_with(|| self.name.cmp(&other.name))
     }
 }

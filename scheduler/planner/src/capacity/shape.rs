@@ -11,6 +11,7 @@ use berth_types::limits::matches_model;
 use berth_types::{GroupSpec, JobSpec, NodeSpec, TopologyScope};
 
 use crate::capacity::class::NodeClass;
+use crate::deadlines::RentalFilter;
 use crate::{ClusterCapacity, GpuModel};
 
 /// The index of a shape in its [`ShapeTable`].
@@ -120,6 +121,26 @@ impl RequestShape<'_> {
         }
     }
 
+    /// Returns a copy that matches only the node classes that `accepts`.
+    pub(crate) fn on_nodes(
+        &self,
+        classes: &[NodeClass],
+        accepts: impl Fn(&NodeSpec) -> bool,
+    ) -> Self {
+        let mut shape = Self {
+            cache_id: None,
+            ..self.clone()
+        };
+        for by_class in Arc::make_mut(&mut shape.matches) {
+            for (gpu_match, class) in by_class.iter_mut().zip(classes) {
+                if !accepts(&class.spec) {
+                    *gpu_match = GpuMatch::No;
+                }
+            }
+        }
+        shape
+    }
+
     /// Returns a copy that matches no GPU of the named models.
     fn excluding_models(&self, models: &[&str], classes: &[NodeClass]) -> Self {
         let mut shape = Self {
@@ -174,6 +195,7 @@ pub struct ShapeTable<'a> {
     by_cache_id: Vec<Option<ShapeId>>,
     by_size: BTreeMap<(ShapeId, u32), ShapeId>,
     by_exclusions: BTreeMap<(ShapeId, u64), ShapeId>,
+    by_filter: BTreeMap<(ShapeId, RentalFilter), ShapeId>,
     by_models: BTreeMap<(ShapeId, Vec<&'a str>), ShapeId>,
     by_avoided: BTreeMap<(ShapeId, Vec<bool>), ShapeId>,
     shapes: Vec<RequestShape<'a>>,
@@ -240,6 +262,18 @@ impl<'a> ShapeTable<'a> {
         *self.by_exclusions.entry((id, bits)).or_insert_with(|| {
             let copy = self.shapes[id.index()].clone();
             push_shape(&mut self.shapes, copy)
+        })
+    }
+
+    pub(crate) fn with_filter(
+        &mut self,
+        id: ShapeId,
+        filter: RentalFilter,
+        classes: &[NodeClass],
+    ) -> ShapeId {
+        *self.by_filter.entry((id, filter)).or_insert_with(|| {
+            let shape = self.shapes[id.index()].on_nodes(classes, |node| filter.accepts(node));
+            push_shape(&mut self.shapes, shape)
         })
     }
 

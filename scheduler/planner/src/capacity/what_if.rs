@@ -4,7 +4,7 @@ use berth_state::apply::apply;
 use berth_state::command::{Command, LogEntry, PlanBundle, ProposalTag};
 use berth_types::{JobId, NodeId, NodeSpec};
 
-use crate::policy::ClusterSnapshot;
+use crate::policy::{ClusterSnapshot, NodePool};
 
 /// A private copy of a snapshot, to which commands apply as they would to the replicated state.
 #[derive(Clone, Debug)]
@@ -43,6 +43,24 @@ impl WhatIfCluster {
             incarnation: 1,
         });
         self.view.state.node_named(&name).map(|node| node.id)
+    }
+
+    /// Registers the next `count` nodes of a pool, under the names that they would get.
+    pub fn add_pool_nodes(
+        &mut self,
+        pool: &NodePool,
+        template: &NodeSpec,
+        count: u32,
+    ) -> Vec<NodeId> {
+        let names = pool.future_names(&self.view.state).take(count as usize);
+        let specs = NodePool::future_nodes(&self.view.state, template, names);
+        let mut added = Vec::new();
+        for spec in specs {
+            // A new record inherits neither the drain nor the health of the name's last machine.
+            self.view.state.node_ids.remove(&spec.name);
+            added.extend(self.add_node(spec));
+        }
+        added
     }
 
     /// Applies starts and evictions. Rejected bundles have no effect.

@@ -102,6 +102,8 @@ pub struct WaitReason {
     pub code: WaitCode,
     /// Human-readable text, shared by jobs that wait for the same reason.
     pub text: Arc<str>,
+    /// What would let the job start, if it waits for a pool. The state alone does not tell that.
+    pub remedy: Option<Arc<str>>,
 }
 
 impl WaitReason {
@@ -109,6 +111,7 @@ impl WaitReason {
         Self {
             code,
             text: text.into(),
+            remedy: None,
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::node_reservations::{
     exclusion_reason, reason_if_blocked, reservation_or_suspension_wait,
 };
 use crate::place::fits_at_min_size;
+use crate::policy::PoolWait;
 use crate::queues::QueueAccounts;
 use crate::queues::tournament::FairShareTournament;
 use crate::teams::TeamAccounts;
@@ -154,6 +155,15 @@ struct WaitDiagnosis {
 }
 
 impl WaitDiagnosis {
+    /// `None` unless the reason is a pool's.
+    fn for_pool(reason: &WaitReason) -> Option<Self> {
+        Some(Self::new(
+            reason.code,
+            &*reason.text,
+            reason.remedy.as_deref()?,
+        ))
+    }
+
     fn new(code: WaitCode, text: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             code,
@@ -269,6 +279,7 @@ impl<'a> PendingJobExplainer<'a> {
             .or_else(|| self.oversized_reason())
             .or_else(|| self.user_limit_or_reservation_reason())
             .or_else(|| self.queue_limit_reason())
+            .or_else(|| WaitDiagnosis::for_pool(self.plan_reason?))
             .or_else(|| self.unavailable_nodes_reason())
             .unwrap_or_else(|| self.capacity_reason())
     }
@@ -360,12 +371,13 @@ impl<'a> PendingJobExplainer<'a> {
         let state = self.state;
         let spec = &*self.job.spec;
         let at_limit = QueueAccounts::new(state, self.now_ms).user_limit_reason(spec);
-        if let Some(WaitReason { code, text }) = at_limit {
+        if let Some(WaitReason { code, text, .. }) = at_limit {
             let remedy = format!("the end of other jobs of {}", spec.user);
             return Some(WaitDiagnosis::new(code, &*text, remedy));
         }
-        let WaitReason { code, text } = reservation_or_suspension_wait(state, spec, self.now_ms)
-            .or_else(|| self.reserved_nodes_reason())?;
+        let WaitReason { code, text, .. } =
+            reservation_or_suspension_wait(state, spec, self.now_ms)
+                .or_else(|| self.reserved_nodes_reason())?;
         let remedy = "once the reservation begins, ends or is changed (`berth reservations`)";
         Some(WaitDiagnosis::new(code, &*text, remedy))
     }
@@ -393,7 +405,7 @@ impl<'a> PendingJobExplainer<'a> {
         if missing == 0 {
             return None;
         }
-        let WaitReason { code, text } = queues.limit_wait_reason(spec, needs);
+        let WaitReason { code, text, .. } = queues.limit_wait_reason(spec, needs);
         let remedy = format!(
             "jobs of queue {} releasing {}, or a higher limit",
             queues.name_of(spec),
@@ -415,6 +427,9 @@ impl<'a> PendingJobExplainer<'a> {
         let schedulable = nodes().filter(|node| node.is_schedulable());
         if self.fits_on(schedulable, CapacityMode::Empty) {
             return None;
+        }
+        if let Some(pool) = self.state.pool_for(&self.job.spec) {
+            return WaitDiagnosis::for_pool(&PoolWait::Launch.reason(pool));
         }
         let needs = format!("needs {}", reason::describe_request(&self.job.spec.groups));
         if !self.fits_on(nodes(), CapacityMode::EmptyAndHealthy) {

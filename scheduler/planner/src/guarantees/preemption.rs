@@ -9,6 +9,8 @@ use berth_types::{AttemptPhase, JobId};
 
 use super::size::may_resize;
 use crate::JobIndex;
+use crate::deadlines::keeps_rented_nodes;
+use crate::deadlines::slack::is_near_deadline;
 use crate::evict::cost::has_much_unsaved_work;
 use crate::node_reservations::reservation_or_suspension_wait;
 use crate::policy::{ClusterSnapshot, PriorityPreemption};
@@ -89,6 +91,7 @@ impl<'a> PreemptionRules<'a> {
         let can_wait = job.id < victim.id || can_afford_wait(self.view, victim);
         let goes_first = outranks || job.kind().goes_before_equals();
         let is_allowed = can_restart_losslessly(self.view, victim)
+            && !is_near_deadline(self.view, victim)
             && (goes_first || (can_wait && self.is_fair(victim, job)));
         is_allowed.then_some(PreemptionCause::Speed)
     }
@@ -164,6 +167,7 @@ pub fn may_preempt(job: &Job) -> bool {
 }
 
 /// True until an attempt has run for its queue's minimum run time, and always if its QOS or queue is not preemptible.
+/// A close deadline protects a job on rented on-demand nodes.
 pub(crate) fn is_protected(view: &ClusterSnapshot, job: &Job) -> bool {
     let min_run_ms = view
         .state
@@ -173,6 +177,7 @@ pub(crate) fn is_protected(view: &ClusterSnapshot, job: &Job) -> bool {
         .as_ref()
         .is_none_or(|attempt| view.now_ms.saturating_sub(attempt.started_ms) < min_run_ms)
         || view.state.is_preemptible(&job.spec) == Some(false)
+        || keeps_rented_nodes(view, job)
 }
 
 /// True if a running job can be restarted now without losing work: it can checkpoint on request, or has just done so.
@@ -228,7 +233,10 @@ impl<'a> SchedulingRound<'a> {
         let mut lossless = Vec::new();
         for victim in evicted {
             let restart = requests.iter().find(|(job, _)| job.id == victim.id);
-            if restart.is_some() && self.can_resize_losslessly(victim) {
+            if restart.is_some()
+                && self.can_resize_losslessly(victim)
+                && !is_near_deadline(self.view, victim)
+            {
                 lossless.push(victim.id);
                 continue;
             }

@@ -19,7 +19,7 @@ pub(crate) fn validate(
     mask: BackfillMask,
 ) -> Option<JobPlacement> {
     let sizes = group_sizes(shape, slots)?;
-    if !respects_per_node_limit(shape.groups, slots) {
+    if !respects_per_node_limit(shape.groups, slots) || capacity.spans_zones(slots) {
         return None;
     }
 

@@ -1,11 +1,14 @@
 //! What a pool can rent, what has happened to recent launches, and what a policy asks to launch.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::pool::OfferingId;
-use berth_types::{JobId, NodeSpec};
+use berth_state::State;
+use berth_state::pools::nodes_needed;
+use berth_types::pool::{InstancePhase, OfferingId};
+use berth_types::{JobId, JobSpec, NodeSpec};
 
-use super::NodePool;
+use super::{NodePool, POOL_LABEL};
 use crate::{WaitCode, WaitReason};
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,6 +61,8 @@ pub struct LaunchRequest {
 /// Why a job waits for a pool's nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PoolWait {
+    /// Nothing hinders a launch.
+    Launch,
     Booting,
     /// With the provider's error.
     NoCapacity(String),
@@ -73,6 +78,7 @@ pub enum PoolWait {
 impl PoolWait {
     pub fn reason(&self, pool: &str) -> WaitReason {
         let (code, text) = match self {
+            Self::Launch => (WaitCode::Resources, "has yet to launch nodes for it"),
             Self::Booting => (WaitCode::NodesBooting, "is booting nodes"),
             Self::NoCapacity(_) => (WaitCode::NoCapacity, "gets no capacity from its provider"),
             Self::ProviderError(_) => (WaitCode::ProviderError, "cannot launch nodes"),
@@ -90,12 +96,16 @@ impl PoolWait {
         {
             text = format!("{text}: {detail}");
         }
-        WaitReason::new(code, text)
+        WaitReason {
+            remedy: Some(self.remedy(pool).into()),
+            ..WaitReason::new(code, text)
+        }
     }
 
     /// What would let the job start.
     pub fn remedy(&self, pool: &str) -> String {
         match self {
+            Self::Launch => format!("new nodes of pool {pool}"),
             Self::Booting => "wait for the nodes to register".to_owned(),
             Self::NoCapacity(_) => {
                 format!("wait for the next try, or give pool {pool} more instance types or zones")
@@ -112,6 +122,57 @@ impl PoolWait {
 impl NodePool {
     pub fn offering(&self, id: &OfferingId) -> Option<&PoolOffering> {
         self.offerings.iter().find(|offering| offering.id == *id)
+    }
+
+    /// The offerings whose nodes could run the job within `max_nodes`.
+    pub(crate) fn offerings_for<'a>(
+        &'a self,
+        spec: &'a JobSpec,
+    ) -> impl Iterator<Item = &'a PoolOffering> {
+        self.offerings.iter().filter(move |offering| {
+            nodes_needed(&self.name, &offering.template, spec)
+                .is_some_and(|count| count <= self.max_nodes)
+        })
+    }
+
+    /// How many more nodes `max_nodes` allows.
+    pub fn headroom(&self) -> u32 {
+        self.max_nodes
+            .saturating_sub(self.nodes + self.provisioning)
+    }
+
+    /// The names of the pool's next nodes: those that are booting, and then the free ones, lowest number first.
+    pub fn future_names<'a>(&'a self, state: &'a State) -> impl Iterator<Item = String> + 'a {
+        let booting = state.instances_of(&self.name).filter(|(_, instance)| {
+            matches!(
+                instance.phase,
+                InstancePhase::Launching | InstancePhase::Booting
+            )
+        });
+        let numbered = (0..u32::MAX).map(move |number| format!("{}-{number}", self.name));
+        let free = numbered.filter(move |name| !state.operations.instances.contains_key(name));
+        let names = booting.map(|(name, _)| name.clone()).chain(free);
+        names.filter(move |name| state.node_named(name).is_none_or(|node| node.lost))
+    }
+
+    /// The specs of new nodes with these names.
+    pub fn future_nodes(
+        state: &State,
+        template: &NodeSpec,
+        names: impl Iterator<Item = String>,
+    ) -> Vec<NodeSpec> {
+        let mut template = template.clone();
+        template.admission.pod_selectors = assumed_selectors(state, &template);
+        let named = |name: String| {
+            let mut spec = template.clone();
+            for (index, gpu) in spec.gpus.iter_mut().enumerate() {
+                gpu.uuid = format!("{name}/{index}");
+            }
+            spec.address.clone_from(&name);
+            spec.name = name;
+            spec
+        };
+        names.map(named).collect()
     }
 
     /// True if the pool may ask its provider for this offering now, given room below `max_nodes`.
@@ -133,4 +194,31 @@ impl NodePool {
         }];
         self
     }
+}
+
+/// The pod selectors that a new node is taken to match. Only the bridge can evaluate them, so the pool's present nodes
+/// decide, and without any, all pending pods match.
+fn assumed_selectors(state: &State, template: &NodeSpec) -> Vec<u64> {
+    if state.pods.is_empty() {
+        return Vec::new();
+    }
+    let pool = template.labels.get(POOL_LABEL);
+    let nodes = state.nodes.values();
+    let mut present = nodes
+        .filter(|node| !node.lost && node.spec.labels.get(POOL_LABEL) == pool)
+        .peekable();
+    let mut selectors: BTreeSet<u64> = BTreeSet::new();
+    if present.peek().is_none() {
+        for request in state.request_groups.keys() {
+            let groups = request.spec().groups.iter();
+            selectors.extend(groups.map(|group| group.needs.pod_selector));
+        }
+    }
+    for node in present {
+        selectors.extend(node.spec.admission.pod_selectors.iter().copied());
+    }
+    selectors
+        .into_iter()
+        .filter(|selector| *selector != 0)
+        .collect()
 }

@@ -31,8 +31,9 @@ impl<'a> SchedulingRound<'a> {
         let usage = &mut self.preemptions.usage;
         let mut team_queues =
             TeamQueue::build_all(&self.view.state, &self.queues, proposal, self.index, usage);
-        self.has_overruled =
-            self.queues.teams.is_some() || team_queues.iter().any(TeamQueue::may_reorder);
+        self.has_overruled = !self.deadlines.filters.is_empty()
+            || self.queues.teams.is_some()
+            || team_queues.iter().any(TeamQueue::may_reorder);
         self.proposed_starts_left = proposal
             .bundles
             .iter()
@@ -266,6 +267,7 @@ impl<'a> SchedulingRound<'a> {
     pub(crate) fn represents_request_group(&self, job: &Job, shape: ShapeId) -> bool {
         self.shapes.get(shape).fixed_size.is_none()
             && self.models_avoided_by(job).is_none()
+            && !self.deadlines.filters.contains_key(&job.id)
             && self.is_group_equally_excluded(job)
     }
 

@@ -164,14 +164,13 @@ impl SchedulingRound<'_> {
         }
         occupied.sort_unstable();
         occupied.dedup();
+        let mut shape = shape.with_groups(&groups);
+        if let Some(zone) = current.iter().find_map(|task| self.capacity.zone_of(task)) {
+            shape = self.capacity.restrict_to_zone(&shape, zone);
+        }
         self.capacity.set_closed(&occupied, true);
-        let found = place_largest_up_to(
-            &self.capacity,
-            &shape.with_groups(&groups),
-            vec![extra],
-            mask,
-            &mut self.checks,
-        );
+        let found =
+            place_largest_up_to(&self.capacity, &shape, vec![extra], mask, &mut self.checks);
         self.capacity.set_closed(&occupied, false);
         found.map_or_else(Vec::new, |found| found.tasks)
     }

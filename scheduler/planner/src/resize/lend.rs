@@ -8,6 +8,7 @@ use berth_types::{AttemptPhase, TaskPlacement};
 
 use super::in_place::{renumber_ranks, supported_size, worker_placements};
 use crate::capacity::shape::ShapeId;
+use crate::deadlines::slack::is_near_deadline;
 use crate::estimate::WorkerConfiguration;
 use crate::evict::cost::resize_cost_ms;
 use crate::guarantees::preemption::can_restart_losslessly;
@@ -28,6 +29,7 @@ impl<'a> SchedulingRound<'a> {
     pub(crate) fn lend_idle_gpus(&mut self, policy_sizes_jobs: bool) {
         let state = &self.view.state;
         let jobs = state.resizable.iter().filter_map(|id| self.evictable(*id));
+        let jobs = jobs.filter(|job| !is_near_deadline(self.view, job));
         let mut jobs: Vec<&Job> = jobs
             .filter(|job| can_grow(job) && self.can_resize_losslessly(job))
             .collect();

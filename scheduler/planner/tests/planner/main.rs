@@ -3,6 +3,7 @@
 
 mod cost;
 mod datasets;
+mod deadlines;
 mod idle;
 mod launches;
 mod overtaking;

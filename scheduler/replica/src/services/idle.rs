@@ -170,7 +170,15 @@ impl Leader<'_> {
         let mut replicas = self.state.replicas_of(service);
         let job = replicas.find(|job| job.is_pending() && job.spec.min_milligpu() > 0)?;
         let needs_quota = match self.rounds.wait_reasons.get(&job.id)?.code {
-            WaitCode::Resources | WaitCode::Priority | WaitCode::Policy => false,
+            WaitCode::Resources
+            | WaitCode::Priority
+            | WaitCode::Policy
+            | WaitCode::NodesBooting
+            | WaitCode::NoCapacity
+            | WaitCode::ProviderError
+            | WaitCode::PoolPaused
+            | WaitCode::PoolMaxNodes
+            | WaitCode::PoolSpendingLimit => false,
             WaitCode::QosGrpGres => true,
             _ => return None,
         };

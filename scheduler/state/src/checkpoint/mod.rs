@@ -7,6 +7,7 @@ pub mod copies;
 pub mod failures;
 mod interval;
 mod job;
+mod saved_work;
 
 pub use interval::CheckpointCosts;
 pub use job::interval_ms;

@@ -108,7 +108,7 @@ fn attempt_reason(state: &State, job: &Job, phase: &AttemptPhase) -> (&'static s
     }
 }
 
-/// The planner's reason, corrected for a job that no node could ever run: a round sees only the nodes in service.
+/// The planner's reason, corrected for a job that no node or pool could ever run: a round sees only the nodes in service.
 fn planner_reason<'a>(
     state: &State,
     job: &Job,
@@ -120,7 +120,9 @@ fn planner_reason<'a>(
             || super::can_ever_fit(state, &job.spec).is_err()
     };
     match planner {
-        Some(("ReqNodeNotAvail", text)) if never_fits() => ("BadConstraints", text),
+        Some(("ReqNodeNotAvail", text)) if never_fits() && state.pool_for(&job.spec).is_none() => {
+            ("BadConstraints", text)
+        }
         other => other.unwrap_or(("None", "waits for the next scheduling round")),
     }
 }

@@ -1,5 +1,7 @@
 //! A job's observed checkpoint behaviour, and the eviction that waits for its next checkpoint.
 
+use std::collections::BTreeMap;
+
 use berth_types::Epoch;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +30,9 @@ pub struct CheckpointStatus {
     /// The attempt in which a task that started from a standby has failed. The job starts cold from then on.
     #[serde(default)]
     pub failed_warm: Option<Epoch>,
+    /// For a job with a deadline, the run time over all attempts that led to each known checkpoint.
+    #[serde(default)]
+    pub work_ms_by_step: BTreeMap<u64, u64>,
 }
 
 impl Job {

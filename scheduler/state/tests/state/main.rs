@@ -19,6 +19,7 @@ mod make;
 mod notifications;
 mod operations;
 mod pods;
+mod pool_admission;
 mod pools;
 mod queries;
 mod random;

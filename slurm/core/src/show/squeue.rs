@@ -158,7 +158,19 @@ fn filter_row<'a>(
 fn tie_breaker(row: &SlurmRow<'_>) -> Option<(u32, u64)> {
     let id = row.array_id().unwrap_or(row.job.id);
     // Slurm lists the newest first among the jobs that it is not trying to schedule.
-    let is_queued = matches!(&*row.job.reason, "None" | "Priority" | "Resources");
+    let is_queued = matches!(
+        &*row.job.reason,
+        "None"
+            | "Priority"
+            | "Resources"
+            | "NodesBooting"
+            | "NoCapacity"
+            | "ProviderError"
+            | "PoolPaused"
+            | "PoolMaxNodes"
+            | "PoolSpendingLimit"
+            | "WaitingForSpot"
+    );
     let by_arrival = if is_queued { id.0 } else { u64::MAX - id.0 };
     (row.state() == "PENDING").then_some((row.job.position.unwrap_or(u32::MAX), by_arrival))
 }

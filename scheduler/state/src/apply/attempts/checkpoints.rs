@@ -64,6 +64,8 @@ impl Transition<'_> {
         self.update_account(id, |account, now| {
             account.on_checkpoint(now, record, progress.as_ref())
         });
+        let now_ms = self.now();
+        self.state.record_saved_work(id, record, now_ms);
         self.state.enable_borrowing(id);
         self.on_checkpoint(id, trains_on);
         self.move_at_checkpoint(id);
