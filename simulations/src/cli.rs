@@ -11,6 +11,7 @@ use crate::forecast::ForecastOptions;
 use crate::gains::GainsOptions;
 use crate::generate::GenerateOptions;
 use crate::policy_server::PolicyServerOptions;
+use crate::pools::PoolsOptions;
 use crate::reproduce::command::ReproduceOptions;
 use crate::scale::ScaleOptions;
 use crate::serve::ServeOptions;
@@ -58,6 +59,8 @@ pub enum Command {
     Serve(ServeOptions),
     /// Compare Berth's use of spot instances with rules, on availability series.
     Spot(SpotOptions),
+    /// Compare the cost and waits of a fixed cluster, on-demand pools and spot pools.
+    Pools(PoolsOptions),
     /// Print statistics of a workload trace.
     Describe(DescribeOptions),
     /// Generate a synthetic workload that resembles a published trace.

@@ -24,6 +24,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "scale requests.csv --replicas 8 --start 2m",
             "serve prompts.csv --replicas 1-8 --within 2s",
             "spot zone-a.json zone-b.json --work 48h --slack 12h --restart 20m",
+            "pools --trace jobs.csv --cluster cloud.toml --spot 50",
         ],
     ),
     (

@@ -21,6 +21,7 @@ pub mod input;
 pub mod load;
 pub mod output;
 pub mod policy_server;
+pub mod pools;
 pub mod report;
 pub mod reproduce;
 pub mod runner;

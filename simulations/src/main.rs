@@ -10,7 +10,7 @@ use berth_sim::output::EXIT_INTERRUPTED;
 use berth_sim::runner::RunInterrupted;
 use berth_sim::{
     chaos, checkpoints, compare, describe, experiment, forecast, gains, generate, policy_server,
-    report, reproduce, scale, serve, spot, stragglers, whatif,
+    pools, report, reproduce, scale, serve, spot, stragglers, whatif,
 };
 
 #[global_allocator]
@@ -50,6 +50,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Scale(options) => to_exit_code(scale::run(&options)),
         Command::Serve(options) => to_exit_code(serve::run(&options)),
         Command::Spot(options) => to_exit_code(spot::run(&options)),
+        Command::Pools(options) => to_exit_code(pools::run(&options)),
         Command::Describe(options) => to_exit_code(describe::run(&options)),
         Command::Generate(options) => to_exit_code(generate::run(&options)),
         Command::Forecast(options) => forecast::run(&options),

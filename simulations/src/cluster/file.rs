@@ -53,7 +53,7 @@ impl ClusterFile {
             let hint = "the file is TOML: see docs/reference/workloads.md";
             InputLocation::line(&file, line).error(error.message(), hint)
         })?;
-        let parsed = document.read(|top| ParsedFile::read(top, &file));
+        let parsed = document.read(|top| ParsedFile::read(top, &file, &path));
         let parsed = parsed.map_err(|errors| InputError::from_key_errors(&file, errors))?;
         let built = Self::build(parsed, stem, &path)?;
         built.validate(&InputLocation::file(&file))?;
@@ -129,6 +129,7 @@ impl ClusterFile {
                 denied_per_mille: pool.denied_per_mille(),
                 retry_ms: DENIED_RETRY_MS,
                 price_per_hour: pool.price_per_hour,
+                offerings: pool.offerings.clone(),
             });
         }
     }
@@ -224,7 +225,7 @@ struct ParsedFile {
 
 impl ParsedFile {
     /// Records errors in `top`. The `Option` is what [`ConfigDocument::read`] expects, and is never `None`.
-    fn read(top: &mut ConfigSection<'_>, file: &Arc<str>) -> Option<Self> {
+    fn read(top: &mut ConfigSection<'_>, file: &Arc<str>, path: &Path) -> Option<Self> {
         // The description is unused, but a key that is never read counts as unknown.
         top.text("description");
         let models = read_models(top);
@@ -233,7 +234,7 @@ impl ParsedFile {
             wiring: NetworkWiring::read(top.table("wiring")),
             queues: read_queues(top),
             site: top.text("site"),
-            pools: read_pools(top, &models),
+            pools: read_pools(top, &models, path),
             listings: top
                 .tables("listings")
                 .iter_mut()
@@ -266,10 +267,11 @@ fn read_models(top: &mut ConfigSection<'_>) -> BTreeMap<String, GpuModelEntry> {
 fn read_pools(
     top: &mut ConfigSection<'_>,
     models: &BTreeMap<String, GpuModelEntry>,
+    path: &Path,
 ) -> Vec<(NodePool, u64)> {
     let mut pools: Vec<(NodePool, u64)> = Vec::new();
     for mut section in top.tables("pools") {
-        let Some((pool, count)) = NodePool::read(&mut section, models) else {
+        let Some((pool, count)) = NodePool::read(&mut section, models, path) else {
             continue;
         };
         if pools.iter().any(|(other, _)| other.name == pool.name) {

@@ -31,6 +31,7 @@ mod file;
 mod listing;
 mod pool;
 mod wiring;
+mod zone;
 
 pub use builtin::{NAMES, open, read};
 pub use file::ClusterFile;

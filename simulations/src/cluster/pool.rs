@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::Path;
 use std::time::Duration;
 
 use berth_config::{ConfigSection, closest_match};
 use berth_planner::policy::POOL_LABEL;
 use berth_types::{GpuInfo, MILLI, NodeSpec};
-use berth_world::workload_sim::NodeFaultRates;
+use berth_world::workload_sim::{NodeFaultRates, SimOffering};
 
 use super::file::GpuModelEntry;
+use super::zone::read_offerings;
 
 const MAX_NODES: u64 = 1_000_000;
 /// The maximum number of GPUs per node that Berth accepts.
@@ -41,6 +43,8 @@ pub struct NodePool {
     pub boot_denied: f64,
     /// Price of one node, in any currency.
     pub price_per_hour: f64,
+    /// Empty if the pool has no zones.
+    pub offerings: Vec<SimOffering>,
     /// Mean time between failures of one node; 0 if nodes never fail.
     pub mtbf_ms: u64,
     /// Time from a node's failure to its return.
@@ -69,6 +73,7 @@ impl NodePool {
     pub(super) fn read(
         section: &mut ConfigSection<'_>,
         models: &BTreeMap<String, GpuModelEntry>,
+        cluster_file: &Path,
     ) -> Option<(Self, u64)> {
         let name = section.required("name", "give the pool a name", ConfigSection::text);
         let count = section.required("nodes", "how many nodes the pool has", |section, key| {
@@ -91,6 +96,7 @@ impl NodePool {
             labels.insert(POOL_LABEL.into(), name.clone());
         }
 
+        let price_per_hour = section.number("price_per_hour", 0.0..=1e9).unwrap_or(0.0);
         let pool = Self {
             nodes: 0..0,
             min_nodes: section
@@ -110,7 +116,8 @@ impl NodePool {
             },
             boot_delay_ms: duration_ms(section, "boot_delay"),
             boot_denied: section.number("boot_denied", 0.0..=1.0).unwrap_or(0.0),
-            price_per_hour: section.number("price_per_hour", 0.0..=1e9).unwrap_or(0.0),
+            price_per_hour,
+            offerings: read_offerings(section, price_per_hour, cluster_file),
             mtbf_ms: duration_ms(section, "mean_time_between_failures"),
             repair_ms: duration_ms(section, "repair_time"),
             gpu_faults: GpuFaultRates::read(section),

@@ -44,6 +44,9 @@ pub struct JobBehaviourMix {
     /// Percentage of the trace's jobs that never save a checkpoint, whatever --checkpoint-every says.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = value_parser!(u64).range(0..=100))]
     pub no_checkpoints: u64,
+    /// Percentage of the trace's jobs that allow spot nodes, besides those that the trace marks.
+    #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = value_parser!(u64).range(0..=100))]
+    pub spot: u64,
     /// Deal the jobs out to this many users at random, in bursts of eight consecutive jobs on average.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub users: Option<u32>,
@@ -59,6 +62,7 @@ impl JobBehaviourMix {
         no_requeue: 10,
         misstated: 10,
         no_checkpoints: 0,
+        spot: 0,
         users: None,
         time_limits: TimeLimitMode::Enforced,
     };
@@ -82,8 +86,10 @@ impl JobBehaviourMix {
             let checkpoint_percentile = index * 61 % 100;
             let requeue_percentile = (index * 43 + 50) % 100;
             let misstating_percentile = (index * 29 + 25) % 100;
+            let spot_percentile = (index * 73 + 10) % 100;
 
             let spec = Arc::make_mut(&mut job.spec);
+            spec.spot |= spot_percentile < self.spot;
             if checkpoint_percentile < self.own_schedule {
                 spec.labels
                     .insert(OWN_SCHEDULE_LABEL.to_owned(), String::new());
@@ -98,6 +104,8 @@ impl JobBehaviourMix {
             }
             if self.time_limits != TimeLimitMode::Enforced {
                 spec.time_limit_ms = 0;
+                // A deadline needs a time limit.
+                spec.finish_by_ms = 0;
             }
             if requeue_percentile < self.no_requeue {
                 spec.restart.requeue = Some(false);

@@ -11,12 +11,13 @@ use berth_world::workload_sim::{PoolUsage, SimCluster, SimJobOutcome, SimPoolCon
 use comfy_table::Table;
 use serde::Serialize;
 
+use super::rentals::{DeadlineCounts, SpotUsage};
 use super::waits::WaitReport;
 use super::{MeasuredRun, PreparedWorkload};
 use crate::output::table::terminal_table;
 
 const SECOND_MS: f64 = 1_000.0;
-const HOUR_MS: f64 = 3_600_000.0;
+pub(crate) const HOUR_MS: f64 = 3_600_000.0;
 /// One GPU-second in milli-GPU milliseconds.
 const GPU_SECOND: f64 = 1e6;
 /// Cumulative demands at which packing runs are compared, in percent of the cluster. In a packing run, jobs keep
@@ -75,6 +76,11 @@ pub struct RunReport {
     /// Node usage, if a pool has a price or can be resized.
     #[serde(flatten)]
     pub nodes: Option<NodesReport>,
+    /// Present if a pool has zones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spot: Option<SpotUsage>,
+    #[serde(skip_serializing_if = "DeadlineCounts::is_empty")]
+    pub deadlines: DeadlineCounts,
     /// Requests to services, if the workload has some.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsReport>,
@@ -207,6 +213,11 @@ impl RunReport {
             wall_s: measured.wall_s,
             interrupted: outcome.stopped_early,
             nodes: NodesReport::new(&outcome.nodes, &config.cluster),
+            spot: config
+                .cluster
+                .has_offerings()
+                .then(|| SpotUsage::new(&outcome.nodes)),
+            deadlines: DeadlineCounts::new(&config.trace, outcome),
             requests: RequestsReport::new(&outcome.jobs),
             gpu_allocation_at,
             per_job: None,
@@ -263,6 +274,16 @@ impl RunReport {
         if let Some(nodes) = &self.nodes {
             table.add_row(["node-hours".to_owned(), hours(nodes.node_hours)]);
             table.add_row(["  cost".to_owned(), format!("{:.2}", nodes.cost)]);
+        }
+        if let Some(spot) = &self.spot {
+            table.add_row(["spot node-hours".to_owned(), hours(spot.node_hours)]);
+            table.add_row([
+                "  nodes reclaimed".to_owned(),
+                spot.reclaimed_nodes.to_string(),
+            ]);
+        }
+        if !self.deadlines.is_empty() {
+            table.add_row(["deadlines missed".to_owned(), self.deadlines.format()]);
         }
         if let Some(requests) = &self.requests {
             let unserved = requests.unserved / requests.received.max(f64::MIN_POSITIVE);

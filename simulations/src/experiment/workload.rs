@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use berth_baselines::{by_name_with_files, by_name_with_workload};
+use berth_baselines::{by_name_with_files, by_name_with_workload, with_autoscaling};
 use berth_planner::policy::Policy;
 use berth_policy::learned::ModelArtifact;
 use berth_policy::options::PolicyOptions;
@@ -213,6 +213,7 @@ impl PreparedWorkload {
             arrivals.sort_nodes(&mut cluster)?;
         }
         if !policy.contains("autoscale")
+            && !cluster.has_offerings()
             && let Some(note) = needs_growth_note(&cluster, &loaded.trace)
         {
             notes.push(note);
@@ -279,6 +280,12 @@ impl PreparedWorkload {
     fn apply_job_options(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
         options.behaviour.apply(&mut self.config);
         if options.no_guarantees || self.packing {
+            let mut specs = self.config.trace.jobs.iter().map(|job| &job.spec);
+            let has_rental_terms = specs.any(|spec| spec.spot || spec.finish_by_ms > 0);
+            ensure!(
+                !has_rental_terms && !self.config.cluster.has_offerings(),
+                "zones, spot and deadlines need the scheduling guarantees; hint: drop --no-guarantees and --arrivals"
+            );
             self.config.guarantees = GuaranteeMode::Off;
         }
         // In a packing run no job stops, so none restarts.
@@ -315,11 +322,16 @@ impl PreparedWorkload {
     /// placeholder that is never called.
     pub fn policy(&self, name: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
         let name = name.strip_prefix(LEND_PREFIX).unwrap_or(name);
-        match IdealBound::from_name(name) {
-            Some(IdealBound::Oracle { policy }) => policy_by_name(&policy),
-            Some(IdealBound::Alone) => Ok(Box::new(Fifo::default())),
-            None => by_name_with_workload(name, |path| std::fs::read(path), &self.typical),
+        let policy = match IdealBound::from_name(name) {
+            Some(IdealBound::Oracle { policy }) => policy_by_name(&policy)?,
+            Some(IdealBound::Alone) => return Ok(Box::new(Fifo::default())),
+            None => by_name_with_workload(name, |path| std::fs::read(path), &self.typical)?,
+        };
+        // Pools with zones are sized under every policy, as on masters.
+        if self.config.cluster.has_offerings() {
+            return Ok(with_autoscaling(policy));
         }
+        Ok(policy)
     }
 
     /// Creates a workload with event-driven rounds.

@@ -330,6 +330,8 @@ fn replay_spec(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
         group.needs.pod_selector = 0;
     }
     spec.starts = StartRules::default();
+    // The recorded deadline is a date, which means nothing in a replay.
+    spec.finish_by_ms = 0;
     spec.tasks.signal = None;
     spec.time_limit_ms = relaxed_limit(spec.time_limit_ms, run_ms);
     // The recorded outcome is final, so a failure must not be retried.

@@ -9,13 +9,14 @@
 //! user's estimate, 0 or empty for none. Times are in seconds. Submissions may have any origin and any order.
 //!
 //! Optional columns, whose cells may be empty: `time_limit_s`; `wait_s`, the recorded wait; and `max_gpus`, the most
-//! GPUs that an elastic job can use. Its `run_s` is the duration on `gpus`, and more GPUs shorten it.
+//! GPUs that an elastic job can use. Its `run_s` is the duration on `gpus`, and more GPUs shorten it. `spot` is `true` or
+//! `false`, and `deadline_s` counts from the submission.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use berth_types::{MILLI, WorkerResources};
+use berth_types::{JobSpec, MILLI, WorkerResources};
 use berth_world::workload_sim::generate::GeneratedJob;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
@@ -44,16 +45,18 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     let max_column = table.optional_column(MAX_GPUS_COLUMN);
     let time_limit = table.optional_column("time_limit_s");
     let wait = table.optional_column("wait_s");
+    let spot = table.optional_column("spot");
+    let deadline = table.optional_column("deadline_s");
 
-    let mut max_workers: HashMap<String, u32> = HashMap::new();
+    let mut extras: HashMap<String, JobExtras> = HashMap::new();
     let mut builder = TraceBuilder::new(limits).with_error_columns("job_id", "gpus");
     while let Some(row) = table.next_row()? {
         let end = parse_end(&row, state)?;
         let mut workers = parse_workers(&row, gpus, limits)?;
-        if let Some(max) = parse_max_gpus(&row, gpus, max_column.as_ref())? {
+        let max_workers = parse_max_gpus(&row, gpus, max_column.as_ref())?;
+        if max_workers.is_some() {
             // An elastic job resizes one GPU at a time.
             workers = (row.count(gpus, MAX_GPUS)?, gpu_resources(MILLI));
-            max_workers.insert(row.text(id)?.to_owned(), max);
         }
         let optional_ms = |column: Option<&TableColumn>| {
             column.map_or(Ok(None), |column| row.optional_seconds_as_ms(column))
@@ -77,19 +80,72 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
                 end,
             },
         };
+        let extra = JobExtras {
+            max_workers,
+            spot: parse_spot(&row, spot.as_ref())?,
+            deadline_ms: parse_deadline(&row, deadline.as_ref(), job.times.time_limit_ms)?,
+        };
+        if extra != JobExtras::default() {
+            extras.insert(job.key.clone(), extra);
+        }
         builder.push_recorded(row.location(), job)?;
     }
 
     let mut loaded = builder.finish(&name, TimeOrigin::Kept, None);
-    // The builder creates only fixed-size jobs, so the elastic ones are widened afterwards.
     for job in &mut loaded.trace.jobs {
-        if let Some(max) = max_workers.get(&job.key) {
-            for group in &mut Arc::make_mut(&mut job.spec).groups {
-                group.max_workers = *max;
-            }
+        if let Some(extra) = extras.get(&job.key) {
+            extra.apply(Arc::make_mut(&mut job.spec));
         }
     }
     Ok(loaded)
+}
+
+/// What the builder's jobs lack.
+#[derive(Default, PartialEq)]
+struct JobExtras {
+    max_workers: Option<u32>,
+    spot: bool,
+    deadline_ms: u64,
+}
+
+impl JobExtras {
+    fn apply(&self, spec: &mut JobSpec) {
+        spec.spot = self.spot;
+        spec.finish_by_ms = self.deadline_ms;
+        for group in &mut spec.groups {
+            group.max_workers = self.max_workers.unwrap_or(group.max_workers);
+        }
+    }
+}
+
+fn parse_spot(row: &TableRow<'_>, column: Option<&TableColumn>) -> Result<bool, InputError> {
+    let Some(column) = column else {
+        return Ok(false);
+    };
+    match row.text(column)? {
+        "true" => Ok(true),
+        "false" | "" => Ok(false),
+        other => Err(row.error(
+            column,
+            format!("`{other}` is not a boolean"),
+            "true or false",
+        )),
+    }
+}
+
+/// Returns 0 for none.
+fn parse_deadline(
+    row: &TableRow<'_>,
+    column: Option<&TableColumn>,
+    time_limit_ms: u64,
+) -> Result<u64, InputError> {
+    let Some(column) = column else { return Ok(0) };
+    let deadline_ms = row.optional_seconds_as_ms(column)?.unwrap_or(0);
+    if deadline_ms > 0 && time_limit_ms == 0 {
+        let message = "a deadline needs a time limit".to_owned();
+        return Err(row.error(column, message, "fill in `time_limit_s`"));
+    }
+    Ok(deadline_ms)
 }
 
 /// Returns `None` unless the job is elastic.

@@ -6,9 +6,8 @@ use berth_rental::{
 };
 
 use super::replay::{RentalMode, ReplayedJob, SpotPolicy, SpotSetting, play};
-use super::series::{STEP_S, SpotSeries};
+use super::series::{STEP_MS, SpotSeries};
 
-const STEP_MS: u64 = STEP_S * 1000;
 /// Indices of the candidates.
 const SPOT: usize = 0;
 const ON_DEMAND: usize = 1;

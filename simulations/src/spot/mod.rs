@@ -4,7 +4,8 @@ mod baselines;
 mod learned;
 mod replay;
 mod report;
-mod series;
+pub(crate) mod series;
+mod simulated;
 #[cfg(test)]
 mod tests;
 
@@ -16,10 +17,7 @@ use clap::Args;
 use self::replay::SpotSetting;
 use self::series::{MAX_STEPS, STEP_S, SpotSeries};
 use crate::cli::OutputFormat;
-use crate::input::InputSource;
 use crate::output::table::terminal_table;
-
-const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// The series and the job.
 #[derive(Clone, Debug, Args)]
@@ -41,6 +39,9 @@ pub struct SpotOptions {
     /// The price of spot as a share of on-demand. The default is a third.
     #[arg(long, value_name = "SHARE", value_parser = parse_price)]
     pub price: Option<f64>,
+    /// Also run up to this many jobs of each series in the workload simulator, under the masters' policy and deadline mask.
+    #[arg(long, value_name = "JOBS", value_parser = clap::value_parser!(u32).range(1..))]
+    pub simulate: Option<u32>,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
@@ -66,8 +67,7 @@ fn parse_price(text: &str) -> Result<f64, String> {
 pub fn run(options: &SpotOptions) -> anyhow::Result<()> {
     let mut all_series = Vec::new();
     for path in &options.files {
-        let text = InputSource::open(path)?.read_text(MAX_FILE_BYTES)?;
-        all_series.push(SpotSeries::parse(&path.display().to_string(), &text)?);
+        all_series.push(SpotSeries::read(path)?);
     }
     let setting = SpotSetting {
         work: options.work,
@@ -75,7 +75,14 @@ pub fn run(options: &SpotOptions) -> anyhow::Result<()> {
         restart: options.restart,
         spot_price: options.price.unwrap_or(1.0 / 3.0),
     };
-    let report = report::evaluate(&all_series, &setting)?;
+    let mut report = report::evaluate(&all_series, &setting)?;
+    if let Some(jobs) = options.simulate {
+        report.simulated = Some(simulated::simulate_sample(
+            &all_series,
+            &setting,
+            jobs as usize,
+        )?);
+    }
     let mut out = std::io::stdout().lock();
     if options.output == OutputFormat::Json {
         writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?;
@@ -103,5 +110,12 @@ pub fn run(options: &SpotOptions) -> anyhow::Result<()> {
         report.jobs,
         report.series.len()
     )?;
+    if let Some(sample) = &report.simulated {
+        writeln!(
+            out,
+            "{} of them cost {:.3} in the workload simulator and {:.3} in the replay; missed deadlines: {}",
+            sample.jobs, sample.cost, sample.replay_cost, sample.missed_deadlines
+        )?;
+    }
     Ok(())
 }

@@ -7,7 +7,7 @@ use berth_rental::CapacityEvent;
 use super::series::SpotSeries;
 
 /// Steps between the starts of jobs. It is a prime, so that they begin at all times of day.
-const START_STRIDE: usize = 37;
+pub(super) const START_STRIDE: usize = 37;
 /// A granted probe is billed for the provider's minimum of 60 s.
 const PROBE_STEPS: f64 = 0.1;
 

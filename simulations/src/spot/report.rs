@@ -7,6 +7,7 @@ use super::baselines::{PacedRule, UniformProgress};
 use super::learned::{LearnedRental, train};
 use super::replay::{SeriesScore, SpotPolicy, SpotSetting, score};
 use super::series::{STEP_S, SpotSeries};
+use super::simulated::SimulatedSample;
 use crate::statistics::{MeanEstimate, mean_or_zero};
 
 #[derive(Debug, Serialize)]
@@ -14,6 +15,8 @@ pub(super) struct SpotReport {
     pub series: Vec<String>,
     pub jobs: usize,
     pub policies: Vec<PolicyCosts>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub simulated: Option<SimulatedSample>,
 }
 
 #[derive(Debug, Serialize)]
@@ -73,6 +76,7 @@ pub(super) fn evaluate(
         series: Vec::new(),
         jobs: 0,
         policies: Vec::new(),
+        simulated: None,
     };
     for series in all_series {
         let name = &series.name;

@@ -1,13 +1,19 @@
 //! Reads availability series in the format of github.com/skypilot-org/spot-traces.
 
 use std::ops::Range;
+use std::path::Path;
 
 use anyhow::{anyhow, ensure};
+use berth_world::workload_sim::AvailabilitySeries;
 use serde::Deserialize;
 
+use crate::input::InputSource;
+
 pub(super) const STEP_S: u64 = 600;
+pub(super) const STEP_MS: u64 = STEP_S * 1000;
 /// Nearly two years.
 pub(super) const MAX_STEPS: u64 = 100_000;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 const EXAMPLE: &str = r#"{"metadata": {"gap_seconds": 300}, "data": [1, 1, 0]}"#;
 
 #[derive(Deserialize)]
@@ -22,7 +28,7 @@ struct SeriesMetadata {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct SpotSeries {
+pub(crate) struct SpotSeries {
     pub name: String,
     /// The job needs as many instances as the series ever had.
     pub nodes: u32,
@@ -31,6 +37,18 @@ pub(super) struct SpotSeries {
 }
 
 impl SpotSeries {
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+        let text = InputSource::open(path)?.read_text(MAX_FILE_BYTES)?;
+        Self::parse(&path.display().to_string(), &text)
+    }
+
+    pub(crate) fn availability(&self) -> AvailabilitySeries {
+        AvailabilitySeries {
+            step_ms: STEP_MS,
+            has_capacity: self.has_capacity.as_slice().into(),
+        }
+    }
+
     pub(super) fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
         let file: SeriesFile = serde_json::from_str(text)
             .map_err(|error| anyhow!("{name}: {error}; a series looks like {EXAMPLE}"))?;

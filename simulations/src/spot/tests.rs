@@ -7,6 +7,7 @@ use super::learned::train;
 use super::replay::{RentalMode, ReplayedJob, SpotPolicy, SpotSetting, play};
 use super::report::evaluate;
 use super::series::SpotSeries;
+use super::simulated::simulate_sample;
 use crate::synthetic::uniform;
 
 const SETTING: SpotSetting = SpotSetting {
@@ -163,4 +164,16 @@ fn learned_policy_beats_untuned_rules() {
         };
         assert!(row.learned_ratio.mean < limit, "{row:?}");
     }
+}
+
+#[test]
+fn masters_policy_keeps_deadlines_at_a_cost_near_the_replay() {
+    let sample = simulate_sample(&[random_series(2)], &SETTING, 8).unwrap();
+    assert_eq!((sample.jobs, sample.missed_deadlines), (8, 0));
+    // The replay has no notices and no idle nodes to pay for.
+    assert!(
+        (sample.cost - sample.replay_cost).abs() < 0.12,
+        "{sample:?}"
+    );
+    assert!(sample.cost < 0.9, "{sample:?}");
 }

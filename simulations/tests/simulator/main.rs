@@ -16,6 +16,7 @@ mod multi_user;
 mod openb;
 mod placement;
 mod policy_server;
+mod pools;
 mod predicted;
 mod preemption;
 mod published;

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use berth_planner::policy::POOL_LABEL;
 use berth_types::{MILLI, NodeSpec, QueueQuota, SiteConfig, TopologyLayer};
 
+use super::SimOffering;
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SimCluster {
     /// The name shown in reports.
@@ -42,6 +44,9 @@ pub struct SimPoolConfig {
     pub retry_ms: u64,
     /// Price of one node.
     pub price_per_hour: f64,
+    /// Each zone has an on-demand offering at `price_per_hour`, and may have a spot one. If there are none, nodes come one
+    /// by one, and have no minimum bill.
+    pub offerings: Vec<SimOffering>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -51,6 +56,10 @@ pub struct SimGpuModel {
 }
 
 impl SimCluster {
+    pub fn has_offerings(&self) -> bool {
+        self.pools.iter().any(|pool| !pool.offerings.is_empty())
+    }
+
     /// The initial nodes' GPUs, in thousandths.
     pub fn milligpu(&self) -> u64 {
         let gpus: usize = self.nodes.iter().map(|node| node.gpus.len()).sum();

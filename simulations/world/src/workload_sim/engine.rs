@@ -355,7 +355,7 @@ impl<'a> SimEngine<'a> {
     /// The time of the next instant. `None` if the run is over.
     fn next_ms(&self) -> Option<u64> {
         let is_idle = self.faults.is_stalled() && self.arrived == self.jobs.len();
-        if self.finished == self.jobs.len() || (is_idle && !self.has_due_job()) {
+        if self.finished == self.jobs.len() || (is_idle && !self.expects_events()) {
             return None;
         }
         let next_arrival = self.settings.trace.jobs.get(self.arrived);

@@ -30,6 +30,7 @@ pub mod generate;
 mod gpu_needs;
 mod isolated;
 mod metrics;
+mod offerings;
 mod outcome;
 pub mod readings;
 mod restart_cost;
@@ -59,6 +60,7 @@ pub use faults::{
 pub use gpu_needs::{GpuNeed, GpuNeeds, job_family};
 pub use isolated::{SoloRun, run_solo};
 pub use metrics::SimMetrics;
+pub use offerings::{AvailabilitySeries, SimOffering};
 pub use outcome::{PackingSample, PoolUsage, SimJobOutcome, SimOutcome, TimelineSpan};
 pub use restart_cost::{AttemptHandover, DEFAULT_STATE_BYTES, RestartMechanism};
 pub use scaling::ScalingModel;

@@ -79,13 +79,19 @@ pub struct PoolUsage {
     pub pool: String,
     /// Total node time from grant to release, including boots and repairs.
     pub node_ms: u64,
-    /// `node_ms` at the pool's price.
+    /// `node_ms` at the pool's prices.
     pub cost: f64,
     pub peak_nodes: u32,
     /// Nodes that were asked for and granted.
     pub granted: u64,
     /// Requests for a node that were denied.
     pub denied: u64,
+    /// The part of `node_ms` on spot instances.
+    pub spot_node_ms: u64,
+    /// Nodes that the provider took back.
+    pub reclaimed: u64,
+    /// The granted nodes that were only probes.
+    pub probed: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -25,7 +25,7 @@ pub struct TraceJob {
     /// Submission time, counted from the trace's start.
     pub submit_ms: u64,
     /// The submitted spec, with the source's user, queue and name. `expected_ms` is the user's estimate (0 if the
-    /// source has none), never the true duration.
+    /// source has none), never the true duration. `finish_by_ms` counts from the submission, so that arrivals can be moved.
     pub spec: Arc<JobSpec>,
     pub truth: JobTruth,
 }
@@ -51,6 +51,11 @@ impl PartialEq for JobTruth {
 }
 
 impl TraceJob {
+    /// The deadline, counted from the trace's start.
+    pub fn deadline_ms(&self) -> Option<u64> {
+        (self.spec.finish_by_ms > 0).then(|| self.submit_ms.saturating_add(self.spec.finish_by_ms))
+    }
+
     /// Creates the job's behaviour for one run, at submission.
     pub(super) fn instantiate(&self, settings: &SimSettings) -> Box<dyn JobBehaviour> {
         match &self.truth {

@@ -18,27 +18,44 @@ impl SimEngine<'_> {
         now_ms: u64,
         commands: &mut Vec<Command>,
     ) -> bool {
-        let job = match self.log.state.job(id) {
-            Some(job) if job.is_checkpoint_requested() => job,
-            // The eviction does not wait for a checkpoint.
-            _ => return true,
+        let Some(job) = self.log.state.job(id) else {
+            return true;
         };
+        if !job.is_checkpoint_requested() {
+            // The eviction does not wait for a checkpoint, but the deadline mask counts one that is saved on the way.
+            if job.spec.finish_by_ms > 0 {
+                self.save_checkpoint(id, now_ms, commands);
+            }
+            return true;
+        }
+        if self.save_checkpoint(id, now_ms, commands) {
+            return true;
+        }
         let index = job_index(id);
-        let entry = &self.jobs[index];
-        let estimate = self.estimates.get(&id);
-        let saves_on_request = estimate.is_some_and(|estimate| estimate.checkpoints_on_stop);
-        if !saves_on_request {
-            let timeout = WorkloadEvent::CheckpointTimeout {
-                job: index,
-                starts: entry.starts,
-            };
-            self.events
-                .schedule_at(now_ms + CHECKPOINT_TIMEOUT_MS, timeout);
-            self.schedule_periodic_checkpoint(index, now_ms);
+        let timeout = WorkloadEvent::CheckpointTimeout {
+            job: index,
+            starts: self.jobs[index].starts,
+        };
+        self.events
+            .schedule_at(now_ms + CHECKPOINT_TIMEOUT_MS, timeout);
+        self.schedule_periodic_checkpoint(index, now_ms);
+        false
+    }
+
+    /// Appends the checkpoint of a job that saves on request. Returns false for other jobs.
+    pub(super) fn save_checkpoint(
+        &self,
+        id: JobId,
+        now_ms: u64,
+        commands: &mut Vec<Command>,
+    ) -> bool {
+        let (Some(job), Some(estimate)) = (self.log.state.job(id), self.estimates.get(&id)) else {
+            return false;
+        };
+        if !estimate.checkpoints_on_stop {
             return false;
         }
-
-        let report = entry.progress_report(now_ms);
+        let report = self.jobs[job_index(id)].progress_report(now_ms);
         let record = CheckpointRecord {
             epoch: job.epoch,
             // For a job that reports no steps, the time serves as an increasing step number.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::Command;
 use berth_types::NodeId;
+use berth_types::pool::InstancePhase;
 
 use super::pools::PowerState;
 use super::{SimEngine, WorkloadEvent, WorkloadSimError, job_id};
@@ -29,6 +30,17 @@ pub(super) enum FaultEvent {
         node: usize,
         version: u32,
     },
+    /// The provider wants all instances of an offering back.
+    CapacityEnds {
+        pool: usize,
+        offering: usize,
+    },
+    NoticeEnds {
+        node: usize,
+        version: u32,
+    },
+    /// The pause after a refusal is over.
+    OfferingResumes,
     GpuSlows {
         node: usize,
         gpu: u16,
@@ -82,6 +94,7 @@ impl SimEngine<'_> {
     pub(super) fn power_on(&mut self) -> Result<(), WorkloadSimError> {
         let settings = self.settings;
         self.faults.speeds_vary = settings.faults.affects_speed();
+        let first_submit_ms = settings.trace.jobs.first().map_or(0, |job| job.submit_ms);
         for (index, node) in settings.cluster.all_nodes().enumerate() {
             let mut schedule =
                 NodeFaultSchedule::new(settings.faults.for_node(&node.name), settings.seed, index)
@@ -94,6 +107,7 @@ impl SimEngine<'_> {
             if index >= settings.cluster.nodes.len() {
                 continue;
             }
+            self.pools.adopt(index, first_submit_ms);
             if is_cold {
                 self.pools.set_power(index, PowerState::Booting);
                 self.schedule_boot(index, boots_ms);
@@ -115,13 +129,18 @@ impl SimEngine<'_> {
         self.faults.events_since_progress += 1;
         match event {
             // The node has been released since this event was scheduled.
-            FaultEvent::NodeBoots { node, version } | FaultEvent::NodeFails { node, version }
+            FaultEvent::NodeBoots { node, version }
+            | FaultEvent::NodeFails { node, version }
+            | FaultEvent::NoticeEnds { node, version }
                 if !self.pools.is_current(node, version) => {}
             FaultEvent::NodeBoots { node, .. } => {
                 self.boot(node, now_ms)?;
                 self.request_round(now_ms);
             }
             FaultEvent::NodeFails { node, .. } => self.fail_node(node, now_ms)?,
+            FaultEvent::CapacityEnds { pool, offering } => self.reclaim(pool, offering, now_ms)?,
+            FaultEvent::NoticeEnds { node, .. } => self.end_instance(node, now_ms)?,
+            FaultEvent::OfferingResumes => self.request_round(now_ms),
             FaultEvent::GpuSlows {
                 node,
                 gpu,
@@ -167,7 +186,7 @@ impl SimEngine<'_> {
         Ok(())
     }
 
-    fn schedule_fault(&mut self, at_ms: u64, fault: FaultEvent) {
+    pub(super) fn schedule_fault(&mut self, at_ms: u64, fault: FaultEvent) {
         self.events.schedule_at(at_ms, WorkloadEvent::Fault(fault));
     }
 
@@ -179,10 +198,12 @@ impl SimEngine<'_> {
     fn boot(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
         self.faults.incarnations[index] += 1;
         let incarnation = self.faults.incarnations[index];
+        self.record_instance(index, InstancePhase::Running, now_ms)?;
+        let cloud = self.pools.cloud_facts(index);
         let cluster = &self.settings.cluster;
-        let touched = self
-            .nodes
-            .register(cluster, index, incarnation, now_ms, &mut self.log)?;
+        let touched =
+            self.nodes
+                .register(cluster, index, incarnation, cloud, now_ms, &mut self.log)?;
         self.meter.update(&self.log.state, &touched);
         self.pools.set_power(index, PowerState::On);
         if let Some(in_ms) = self.faults.schedules[index].fails_in_ms(now_ms) {
@@ -239,18 +260,27 @@ impl SimEngine<'_> {
             return Ok(());
         };
 
-        // A job that has finished its work by now is not a victim.
-        for job in self.jobs_on(node) {
-            if let Some(ended) = self.jobs[job].advance(now_ms) {
-                self.end_job(job, ended, now_ms)?;
-            }
-        }
+        self.end_finished_jobs(node, now_ms)?;
         let victims = self.jobs_on(node);
         for &job in &victims {
             self.end_attempt(job, now_ms, now_ms, SimStopReason::NodeLost)?;
         }
         self.fence_node(node, "power failure", now_ms)?;
         self.report_lost_attempts(&victims, now_ms)
+    }
+
+    /// Ends the node's jobs that have finished their work by now, so that they do not become victims.
+    pub(super) fn end_finished_jobs(
+        &mut self,
+        node: NodeId,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        for job in self.jobs_on(node) {
+            if let Some(ended) = self.jobs[job].advance(now_ms) {
+                self.end_job(job, ended, now_ms)?;
+            }
+        }
+        Ok(())
     }
 
     /// Marks a node as lost, and fences it at once.

@@ -1,5 +1,7 @@
 //! Processes one instant of virtual time: due events, arrivals, and the starts and ends of attempts.
 
+use std::sync::Arc;
+
 use berth_planner::policy::Policy;
 use berth_state::apply::ApplyOutput;
 use berth_state::command::Command;
@@ -266,7 +268,10 @@ impl SimEngine<'_> {
         let commands: Vec<Command> = due
             .zip(from..)
             .map(|(job, index)| {
-                let spec = as_replayed(&job.spec, self.has_site());
+                let mut spec = as_replayed(&job.spec, self.has_site());
+                if let Some(deadline_ms) = job.deadline_ms() {
+                    Arc::make_mut(&mut spec).finish_by_ms = deadline_ms;
+                }
                 direct_log::submit_command(index as u64, spec, now_ms)
             })
             .collect();
@@ -371,8 +376,9 @@ impl SimEngine<'_> {
 
         self.start_gauge(index, now_ms);
         self.on_attempt_start(index);
+        // The deadline mask depends on when checkpoints were taken.
         if let Some(record) = self.log.state.job(job)
-            && record.ignores_checkpoint_requests()
+            && (record.ignores_checkpoint_requests() || spec.finish_by_ms > 0)
         {
             self.schedule_periodic_checkpoint(index, now_ms);
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_state::command::Command;
+use berth_types::pool::CloudFacts;
 use berth_types::{GroupSpec, MILLI, NodeId, TaskPlacement};
 
 use super::WorkloadSimError;
@@ -56,6 +57,7 @@ impl NodeDirectory {
         cluster: &SimCluster,
         index: usize,
         incarnation: u64,
+        cloud: Option<CloudFacts>,
         now_ms: u64,
         log: &mut DirectLog,
     ) -> Result<BTreeSet<NodeId>, WorkloadSimError> {
@@ -63,8 +65,12 @@ impl NodeDirectory {
         let Some(spec) = cluster.node(index) else {
             return Ok(BTreeSet::new());
         };
+        let mut registered = direct_log::with_defaults(spec);
+        if cloud.is_some() {
+            Arc::make_mut(&mut registered).set_cloud(cloud);
+        }
         let command = Command::RegisterNode {
-            spec: direct_log::with_defaults(spec),
+            spec: registered,
             incarnation,
         };
         let invalid = |reason| WorkloadSimError::InvalidNode {

@@ -1,9 +1,11 @@
 //! Resizes node pools as plans demand. Requested nodes are denied or granted, then boot, and are released when idle.
 
+mod rentals;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::policy::NodePool;
+use berth_planner::policy::{LaunchRequest, NodePool};
 use berth_types::{NodeId, NodeSpec};
 
 use super::{SimEngine, WorkloadSimError};
@@ -12,6 +14,7 @@ use crate::workload_sim::SimCluster;
 use crate::workload_sim::direct_log;
 use crate::workload_sim::faults::pool_rng;
 use crate::workload_sim::outcome::PoolUsage;
+use rentals::{PoolRentals, RecentObservations};
 
 const HOUR_MS: f64 = 3_600_000.0;
 
@@ -39,6 +42,7 @@ struct SimPool {
     /// Number of nodes that are not off.
     provisioned: u32,
     usage: PoolUsage,
+    rentals: PoolRentals,
 }
 
 #[derive(Debug)]
@@ -57,6 +61,7 @@ pub(super) struct SimPools {
     pub(super) is_elastic: bool,
     /// The snapshot given to policies, cleared on any change.
     cached: Option<Arc<[NodePool]>>,
+    recent: RecentObservations,
 }
 
 impl SimPools {
@@ -73,6 +78,7 @@ impl SimPools {
             template.name.clear();
             SimPool {
                 members,
+                rentals: PoolRentals::new(config, &template),
                 template: Arc::new(template),
                 target: None,
                 denied_until_ms: 0,
@@ -92,6 +98,7 @@ impl SimPools {
             counted_ms: None,
             is_elastic: false,
             cached: None,
+            recent: RecentObservations::default(),
             pool_of,
         };
         for (state, config) in pools.states.iter().zip(&cluster.pools) {
@@ -149,10 +156,14 @@ impl SimPools {
     pub(super) fn usage(&self, cluster: &SimCluster) -> Vec<PoolUsage> {
         let mut usage = Vec::with_capacity(self.states.len() + 1);
         for (state, config) in self.states.iter().zip(&cluster.pools) {
-            usage.push(PoolUsage {
+            let mut pool = PoolUsage {
                 cost: state.usage.node_ms as f64 / HOUR_MS * config.price_per_hour,
                 ..state.usage.clone()
-            });
+            };
+            if state.rentals.has_offerings() {
+                state.rentals.bill(&mut pool, self.counted_ms.unwrap_or(0));
+            }
+            usage.push(pool);
         }
         if self.unpooled.peak_nodes > 0 {
             usage.push(self.unpooled.clone());
@@ -172,7 +183,7 @@ impl SimPools {
                     let members = state.members.iter();
                     members.filter(|&&node| self.power[node] == power).count() as u32
                 };
-                NodePool {
+                let pool = NodePool {
                     name: config.name.clone(),
                     node: Arc::clone(&state.template),
                     nodes: in_state(PowerState::On) + in_state(PowerState::Broken),
@@ -183,8 +194,8 @@ impl SimPools {
                     price_per_hour: config.price_per_hour,
                     denied_until_ms: state.denied_until_ms,
                     ..NodePool::default()
-                }
-                .with_single_offering()
+                };
+                state.rentals.add_offerings(pool, &self.power)
             });
             pools.collect()
         });
@@ -198,6 +209,7 @@ impl SimEngine<'_> {
     pub(super) fn resize_pools(
         &mut self,
         targets: &BTreeMap<String, u32>,
+        launches: &[LaunchRequest],
         keep: &BTreeSet<NodeId>,
         now_ms: u64,
     ) -> Result<bool, WorkloadSimError> {
@@ -210,10 +222,15 @@ impl SimEngine<'_> {
             }
         }
         let mut changed = false;
+        for request in launches {
+            changed |= self.launch(request, now_ms)?;
+        }
         for pool in 0..self.pools.states.len() {
             let state = &self.pools.states[pool];
             let Some(target) = state.target else { continue };
-            if state.provisioned < target {
+            if state.provisioned < target && state.rentals.has_offerings() {
+                changed |= self.grow_on_demand(pool, target, now_ms)?;
+            } else if state.provisioned < target {
                 changed |= self.grow(pool, target, now_ms);
             } else if state.provisioned > target {
                 changed |= self.shrink(pool, state.provisioned - target, keep, now_ms)?;
@@ -245,17 +262,23 @@ impl SimEngine<'_> {
                 // The next iteration schedules the retry.
                 continue;
             }
-            let mut members = self.pools.states[pool].members.iter().copied();
-            let Some(node) = members.find(|&node| self.pools.power[node] == PowerState::Off) else {
+            if self.boot_spare_node(pool, now_ms).is_none() {
                 break;
-            };
+            }
             self.pools.states[pool].usage.granted += 1;
-            self.pools.set_power(node, PowerState::Booting);
-            self.pools.bump_version(node);
-            self.schedule_boot(node, now_ms.saturating_add(config.boot_ms));
             changed = true;
         }
         changed
+    }
+
+    fn boot_spare_node(&mut self, pool: usize, now_ms: u64) -> Option<usize> {
+        let mut members = self.pools.states[pool].members.iter().copied();
+        let node = members.find(|&node| self.pools.power[node] == PowerState::Off)?;
+        self.pools.set_power(node, PowerState::Booting);
+        self.pools.bump_version(node);
+        let boot_ms = self.settings.cluster.pools[pool].boot_ms;
+        self.schedule_boot(node, now_ms.saturating_add(boot_ms));
+        Some(node)
     }
 
     /// Releases up to `count` nodes: idle ones, then booting ones (which were wanted a moment ago), then broken ones,
@@ -284,13 +307,17 @@ impl SimEngine<'_> {
             members.filter(move |&node| power_of[node] == power)
         };
         let released: Vec<usize> = in_state(PowerState::On)
-            .filter(|&node| is_idle(node))
+            .filter(|&node| is_idle(node) && !self.pools.states[pool].rentals.has_notice(node))
             .chain(in_state(PowerState::Booting))
             .chain(in_state(PowerState::Broken))
             .take(count as usize)
             .collect();
 
         for &node in &released {
+            if self.pools.states[pool].rentals.has_offerings() {
+                self.end_instance(node, now_ms)?;
+                continue;
+            }
             let was_on = self.pools.power[node] == PowerState::On;
             self.pools.set_power(node, PowerState::Off);
             self.pools.bump_version(node);

@@ -47,10 +47,11 @@ impl SimEngine<'_> {
             let truncated = plan.stats.truncated;
             self.wake_ms = plan.wake_ms;
             let targets = std::mem::take(&mut plan.pools);
+            let launches = std::mem::take(&mut plan.launches);
             let keep = std::mem::take(&mut plan.keep_nodes);
             self.apply_verdict(plan.verdict.take(), now_ms)?;
             let mut changed = self.apply_plan(plan, now_ms)?;
-            changed |= self.resize_pools(&targets, &keep, now_ms)?;
+            changed |= self.resize_pools(&targets, &launches, &keep, now_ms)?;
             if changed {
                 self.idle_rounds = 0;
             }
@@ -125,8 +126,8 @@ impl SimEngine<'_> {
         }
     }
 
-    fn expects_events(&self) -> bool {
-        self.arrived < self.jobs.len() || self.has_due_job()
+    pub(super) fn expects_events(&self) -> bool {
+        self.arrived < self.jobs.len() || self.has_due_job() || self.awaits_deadline()
     }
 
     /// Schedules the next fixed round, as long as unfinished jobs can still make progress.
@@ -165,7 +166,7 @@ impl SimEngine<'_> {
             estimates: self.estimates.clone(),
             pools: self.pools.snapshot(&self.settings.cluster),
             telemetry: self.health.telemetry.clone(),
-            observations: Default::default(),
+            observations: self.pools.observations(),
         };
         let limits = &self.settings.limits;
         let plan = match policy {

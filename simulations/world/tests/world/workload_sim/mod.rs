@@ -10,4 +10,5 @@ mod modes;
 mod pools;
 mod queues;
 mod randomised;
+mod rentals;
 mod rounds;
