@@ -270,7 +270,12 @@ impl SimEngine<'_> {
             .map(|(job, index)| {
                 let mut spec = as_replayed(&job.spec, self.has_site());
                 if let Some(deadline_ms) = job.deadline_ms() {
-                    Arc::make_mut(&mut spec).finish_by_ms = deadline_ms;
+                    let spec = Arc::make_mut(&mut spec);
+                    spec.finish_by_ms = deadline_ms;
+                    // Simulated checkpoints outlive their nodes, and the deadline mask counts only those that do.
+                    if spec.checkpoint.dir.is_empty() {
+                        "/shared".clone_into(&mut spec.checkpoint.dir);
+                    }
                 }
                 direct_log::submit_command(index as u64, spec, now_ms)
             })
