@@ -346,7 +346,9 @@ fn start_threads(
     let configured = fallback_for(&config.policy).unwrap_or_else(|| config.policy.clone());
     let background_policy = PolicyGuard::without_deadline(policy_by_name(&configured)?);
     let background = BackgroundPlanner::new(Box::new(background_policy));
-    let policy = policy_by_name(&configured)?;
+    let deadline = config.timeouts.policy;
+    let policy = berth_baselines::guarded_by_name(&configured, |inner| with_guard(inner, deadline))
+        .map_err(|e| StartError::Setting(e.to_string()))?;
     let fallback = policy_by_name(FALLBACK_POLICY)?;
 
     let store = open_store(config)?;
@@ -368,8 +370,6 @@ fn start_threads(
     let (storage, storage_thread) = storage::start(store.log, disk_space, inbox.clone())?;
     let (snapshots, snapshot_thread) = snapshots::start(history.clone(), inbox.clone())?;
     let peers = connect_peers(config, listen_addr, &shared);
-    let deadline = config.timeouts.policy;
-    let policy = with_guard(policy, deadline);
     let sinks = EffectSinks {
         storage,
         history,

@@ -120,6 +120,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "berth-types",
             "berth-placement",
             "berth-planner",
+            "berth-rental",
             "berth-scaling",
         ],
     ),

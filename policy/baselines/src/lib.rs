@@ -37,7 +37,10 @@ pub use las::Las;
 pub use pollux::Pollux;
 pub use qssf::Qssf;
 pub use random::RandomFit;
-pub use registry::{NAMES, by_name, by_name_with_files, by_name_with_workload, sizes_pools};
+pub use registry::{
+    NAMES, by_name, by_name_with_files, by_name_with_workload, guarded_by_name, sizes_pools,
+    with_autoscaling,
+};
 pub use sia::Sia;
 pub use sjf::Sjf;
 pub use soft::SoftPreemption;

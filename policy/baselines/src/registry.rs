@@ -5,6 +5,7 @@ use berth_planner::LearnedState;
 use berth_planner::policy::{
     ClusterSnapshot, LearnedStateEntry, Policy, PolicyScope, Proposal, StartEstimates,
 };
+pub use berth_policy::autoscale::sizes_pools;
 use berth_policy::options::{self, PolicyNameError, PolicyOptions, ReadFileFn};
 use berth_policy::packing::{BinPacker, LearnedPacking, TypicalWorkload, WorkloadSource};
 use berth_policy::{Autoscale, Fifo, Flow, LearnedPolicy};
@@ -133,10 +134,28 @@ pub fn by_name_with_workload(
     boxed(NamedPolicy { name, inner })
 }
 
-/// True if `text` includes the `autoscale` wrapper.
-pub fn sizes_pools(text: &str) -> bool {
-    let mut parts = text.split('+');
-    parts.any(|part| part.split(':').next() == Some("autoscale"))
+/// Makes a policy size pools, unless its name says that it does.
+pub fn with_autoscaling(policy: Box<dyn Policy>) -> Box<dyn Policy> {
+    if sizes_pools(policy.name()) {
+        return policy;
+    }
+    Box::new(Autoscale::new(policy))
+}
+
+/// Builds a master's policy. Pools are sized outside `guard`, for whichever policy the rollout lets decide.
+pub fn guarded_by_name(
+    text: &str,
+    guard: impl FnOnce(Box<dyn Policy>) -> Box<dyn Policy>,
+) -> Result<Box<dyn Policy>, PolicyNameError> {
+    match split_wrapper(text) {
+        Some((wrap, settings, inner_name)) if sizes_pools(settings) => {
+            let (_, mut options) = PolicyOptions::parse(settings)?;
+            let policy = wrap(guard(by_name(inner_name)?), text, &mut options)?;
+            options.finish()?;
+            Ok(policy)
+        }
+        _ => Ok(with_autoscaling(guard(by_name(text)?))),
+    }
 }
 
 /// Makes a policy report its full name, including its settings.

@@ -12,10 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::policy::{ClusterSnapshot, NodePool, PolicyAction, ProposedBundle};
-use berth_planner::{Job, Node, relocate, restart_cost_ms};
+use berth_planner::{Job, Node, WhatIfCluster, relocate, restart_cost_ms};
 use berth_types::{Attempt, AttemptPhase, NodeId, NodeState};
-
-use super::HypotheticalCluster;
 
 /// Nodes examined per scan: the most expensive first, then those with the fewest GPUs in use.
 const MAX_CANDIDATES: usize = 16;
@@ -145,7 +143,7 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
     let nodes = view.state.nodes.values().map(|node| &**node);
     let excluded: Vec<NodeId> = nodes.filter(is_excluded).map(|other| other.id).collect();
 
-    let mut cluster = HypotheticalCluster::new(view);
+    let mut cluster = WhatIfCluster::new(view);
     let mut actions = Vec::new();
     let mut move_cost_ms = 0;
     let mut last_start_ms = 0;
@@ -155,7 +153,7 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
         // Earlier nodes are avoided too, since whatever made the job leave them may still apply.
         let past_nodes = job.past.iter().flat_map(|past| &past.nodes);
         let avoided: Vec<NodeId> = excluded.iter().chain(past_nodes).copied().collect();
-        let bundle = relocate(cluster.state(), job, &avoided, REASON, view.now_ms)?;
+        let bundle = relocate(&cluster.view().state, job, &avoided, REASON, view.now_ms)?;
         let slots = bundle.starts.first()?.placements.clone();
         if slots.iter().any(|task| task.node != slots[0].node) {
             return None;
@@ -166,7 +164,7 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
         }
 
         // The node's remaining jobs must fit around this move.
-        cluster.what_if.apply_bundles(vec![bundle]);
+        cluster.apply_bundles(vec![bundle]);
         actions.push(PolicyAction::Resize {
             job: *id,
             workers,

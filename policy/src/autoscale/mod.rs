@@ -1,9 +1,11 @@
 //! `autoscale+NAME`: wraps any policy, growing pools when jobs are pending and shrinking them when nodes are idle.
 //!
-//! Every `scan` seconds, the planner places the jobs that do not fit on hypothetical nodes, cheapest pool first.
-//! Booting nodes count as present. The hypothetical nodes that receive jobs are requested. A pool whose request was
-//! denied is skipped until its back-off ends. A node that has been idle for `idle` seconds is released, down to the
-//! pool's minimum size.
+//! Every `scan` seconds, the planner places the jobs that do not fit on hypothetical nodes (see `demand`). Booting nodes
+//! count as present. The hypothetical nodes that receive jobs are launched, a gang's together. A node that has been idle
+//! for `idle` seconds is released, down to the pool's minimum size.
+//!
+//! If no pool has instance types, zones or spot capacity, the cheapest pool that is not backed off goes first. Otherwise
+//! `berth-rental` advises each job that waits (see `rent`) or runs on demand (see `moves`).
 //!
 //! With `learn=yes`, each pool learns an idle timeout of at most `idle` seconds (see `gaps`). With `consolidate=yes`,
 //! jobs are moved where that frees a node (see `consolidate`).
@@ -17,28 +19,49 @@
 //! - Pool sizes are proposed only by a scan. Changes in between wait for the next scan.
 
 mod consolidate;
+mod demand;
+mod forecast;
 mod gaps;
+mod market;
+mod moves;
+mod offerings;
+mod rent;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_planner::policy::{
-    BackfillMode, ClusterSnapshot, LearnedStateEntry, NodePool, Policy, PolicyAction, PolicyScope,
-    Proposal, ProposedBundle, RemainingJobs, StartEstimates,
+    ClusterSnapshot, LaunchRequest, LearnedStateEntry, NodePool, Policy, PolicyAction, PolicyScope,
+    Proposal, StartEstimates,
 };
-use berth_planner::{LearnedState, Node, PlanLimits, State, WhatIfCluster};
-use berth_types::{NodeId, NodeState};
+use berth_planner::{LearnedState, Node};
+use berth_types::pool::OfferingId;
+use berth_types::{JobId, NodeId, NodeState};
 use rand_chacha::ChaCha8Rng;
 
 use crate::learned_state::{decode_entries, encode_entry};
 use crate::options::{PolicyNameError, PolicyOptions};
 use consolidate::NodeConsolidator;
+use demand::NodeDemand;
+use forecast::JobForecasts;
 use gaps::IdleGaps;
+use market::SpotMarket;
+use moves::SpotMover;
+use offerings::priced_offerings;
+use rent::RentalScan;
 
+const DEFAULT_SCAN_S: u64 = 10;
+const DEFAULT_IDLE_S: u64 = 600;
 /// The subject under which idle gaps are stored in the learned state.
 const STATE_SUBJECT: &str = "pools";
 
-/// Adds target pool sizes to the proposals of an inner policy.
+/// True if a policy's name includes the `autoscale` wrapper.
+pub fn sizes_pools(name: &str) -> bool {
+    let mut parts = name.split('+');
+    parts.any(|part| part.split(':').next() == Some("autoscale"))
+}
+
+/// Adds pool sizes and launches to the proposals of an inner policy.
 pub struct Autoscale {
     inner: Box<dyn Policy>,
     name: String,
@@ -52,6 +75,16 @@ pub struct Autoscale {
     is_scaling_up: bool,
     /// `None` with `consolidate=no`.
     consolidator: Option<NodeConsolidator>,
+    market: SpotMarket,
+    mover: SpotMover,
+    /// As of the last scan.
+    waits_for_spot: BTreeMap<JobId, String>,
+    /// When the advice for a waiting job may change.
+    advice_ms: Option<u64>,
+    /// Pools that kept expired nodes at the last scan, because a target cannot both grow and shrink a pool.
+    overdue_releases: BTreeSet<String>,
+    scope: PolicyScope,
+    has_pools: bool,
 }
 
 struct IdleNode {
@@ -60,15 +93,45 @@ struct IdleNode {
     pool: String,
     since_ms: u64,
     timeout_ms: u64,
+    /// True if the node will get a job once the requested nodes have arrived.
+    is_awaited: bool,
+    /// True once those nodes were refused. Further tries do not restart the clock.
+    has_waited_in_vain: bool,
 }
 
 impl IdleNode {
     fn expires_ms(&self) -> u64 {
         self.since_ms.saturating_add(self.timeout_ms)
     }
+
+    fn is_expired(&self, now_ms: u64) -> bool {
+        !self.is_awaited && self.expires_ms() <= now_ms
+    }
 }
 
 impl Autoscale {
+    /// Wraps `inner` like `autoscale:learn=yes+`, but keeps its name.
+    pub fn new(inner: Box<dyn Policy>) -> Self {
+        Self {
+            name: inner.name().to_owned(),
+            inner,
+            scan_interval_ms: DEFAULT_SCAN_S * 1_000,
+            max_idle_ms: DEFAULT_IDLE_S * 1_000,
+            next_scan_ms: 0,
+            idle_nodes: BTreeMap::new(),
+            gaps: Some(BTreeMap::new()),
+            is_scaling_up: false,
+            consolidator: None,
+            market: SpotMarket::default(),
+            mover: SpotMover::default(),
+            waits_for_spot: BTreeMap::new(),
+            advice_ms: None,
+            overdue_releases: BTreeSet::new(),
+            scope: PolicyScope::All,
+            has_pools: false,
+        }
+    }
+
     /// Wraps `inner`, reading the options `scan`, `idle`, `learn` and `consolidate`.
     pub fn from_options(
         inner: Box<dyn Policy>,
@@ -76,17 +139,14 @@ impl Autoscale {
         options: &mut PolicyOptions,
     ) -> Result<Self, PolicyNameError> {
         Ok(Self {
-            inner,
             name: name.to_owned(),
-            scan_interval_ms: options.number("scan", 10, 1..=86_400u64)? * 1_000,
-            max_idle_ms: options.number("idle", 600, 0..=604_800u64)? * 1_000,
-            next_scan_ms: 0,
-            idle_nodes: BTreeMap::new(),
+            scan_interval_ms: options.number("scan", DEFAULT_SCAN_S, 1..=86_400u64)? * 1_000,
+            max_idle_ms: options.number("idle", DEFAULT_IDLE_S, 0..=604_800u64)? * 1_000,
             gaps: options.flag("learn", false)?.then(BTreeMap::new),
-            is_scaling_up: false,
             consolidator: options
                 .flag("consolidate", false)?
                 .then(NodeConsolidator::default),
+            ..Self::new(inner)
         })
     }
 
@@ -109,7 +169,13 @@ impl Autoscale {
                     node: Arc::clone(node),
                     pool: pool.name.clone(),
                     since_ms: view.now_ms,
-                    timeout_ms: self.idle_timeout_ms(pool),
+                    timeout_ms: if self.mover.vacated.contains(id) {
+                        0
+                    } else {
+                        self.idle_timeout_ms(pool)
+                    },
+                    is_awaited: false,
+                    has_waited_in_vain: false,
                 });
                 self.idle_nodes.insert(*id, idle);
             }
@@ -143,72 +209,124 @@ impl Autoscale {
             .map(IdleNode::expires_ms)
     }
 
-    /// Proposes consolidation, the idle nodes to keep, and pool sizes, and schedules the next scan.
+    /// Proposes launches, moves, the idle nodes to keep and pool sizes, and schedules the next scan.
     fn scan(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
-        let demand = node_demand(view, proposal);
+        let offerings = priced_offerings(view);
+        self.market.count_instances(view, &offerings);
+        let forecasts = JobForecasts::new(view, proposal.runtimes.as_ref());
+        let mut demand = NodeDemand::new(view, proposal, &offerings);
+        demand.use_present_nodes(&self.waits_for_spot);
+        self.advice_ms = None;
+        if offerings
+            .iter()
+            .all(|priced| priced.offering.id == OfferingId::default())
+        {
+            demand.offer_all();
+        } else {
+            let rented = RentalScan::run(&mut demand, &mut self.market, &forecasts);
+            self.advice_ms = rented.wake_ms;
+            for id in &rented.blocking {
+                if let Some(idle) = self.idle_nodes.get_mut(id) {
+                    idle.timeout_ms = 0;
+                }
+            }
+        }
+        let moves = self.mover.scan(&mut demand, &mut self.market, &forecasts);
+        self.mark_awaited(view, &demand.used_nodes());
+        let has_starts = demand.state().pending.len() < view.state.pending.len();
+        self.waits_for_spot = std::mem::take(&mut demand.waits_for_spot);
+        let launches = std::mem::take(&mut demand.launches);
+        drop(demand);
+
         // Consolidation must not take capacity that pending jobs need, or interfere with the inner policy's own moves.
         let mut actions = proposal.bundles.iter().flat_map(|bundle| &bundle.actions);
         let has_moves = actions
             .any(|action| matches!(action, PolicyAction::Stop(_) | PolicyAction::Resize { .. }));
         if let Some(consolidator) = self.consolidator.as_mut()
-            && !demand.has_starts
+            && !has_starts
+            && self.mover.awaited.is_empty()
             && !has_moves
             && let Some(bundle) = consolidator.scan(view)
         {
             proposal.bundles.push(bundle);
         }
+        proposal.bundles.extend(moves);
 
-        // A node that will get a job once the requested nodes have arrived is not idle.
+        let idle = self.idle_nodes.iter();
+        let unexpired = idle.filter(|(_, idle)| !idle.is_expired(view.now_ms));
+        proposal.keep_nodes.extend(unexpired.map(|(id, _)| *id));
+        self.is_scaling_up = !launches.is_empty();
+        self.propose_pool_sizes(view, launches, proposal);
+        self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
+    }
+
+    fn mark_awaited(&mut self, view: &ClusterSnapshot, used: &BTreeSet<NodeId>) {
+        let is_refused = next_retry_ms(view).is_some();
         for (id, idle) in &mut self.idle_nodes {
-            if demand.used_nodes.contains(id) {
+            let is_awaited = used.contains(id) || self.mover.awaited.contains(id);
+            idle.has_waited_in_vain |= idle.is_awaited && !is_awaited && is_refused;
+            idle.is_awaited = is_awaited;
+            if is_awaited && !idle.has_waited_in_vain {
                 idle.since_ms = view.now_ms;
             }
         }
-        let idle = self.idle_nodes.iter();
-        let unexpired = idle.filter(|(_, idle)| idle.expires_ms() > view.now_ms);
-        proposal.keep_nodes.extend(unexpired.map(|(id, _)| *id));
+    }
 
+    /// Proposes the launches, and a target size for each pool for which the inner policy has not set one.
+    fn propose_pool_sizes(
+        &mut self,
+        view: &ClusterSnapshot,
+        mut launches: Vec<LaunchRequest>,
+        proposal: &mut Proposal,
+    ) {
+        let overdue = std::mem::take(&mut self.overdue_releases);
+        for pool in view.pools.iter() {
+            let idle = self
+                .idle_nodes
+                .values()
+                .filter(|idle| idle.pool == pool.name);
+            let expired = idle.filter(|idle| idle.is_expired(view.now_ms)).count() as u32;
+            // With several offerings, every scan may find one to try, so launches and releases take turns.
+            let must_release =
+                expired > 0 && pool.offerings.len() > 1 && pool.nodes > pool.min_nodes;
+            if must_release && overdue.contains(&pool.name) {
+                launches.retain(|launch| launch.pool != pool.name);
+            }
+            let own = launches.iter().filter(|launch| launch.pool == pool.name);
+            let growth: u32 = own.map(|launch| launch.count).sum();
+            if must_release && growth > 0 {
+                self.overdue_releases.insert(pool.name.clone());
+            }
+            // Booting nodes stay in the target: they were needed a moment ago.
+            let size = pool.nodes + pool.provisioning;
+            let target = match growth {
+                0 => size.saturating_sub(expired).max(pool.min_nodes),
+                _ => size + growth,
+            };
+            proposal.pools.entry(pool.name.clone()).or_insert(target);
+        }
         if let Some(gaps) = &mut self.gaps {
-            for (pool, &count) in &demand.extra_nodes {
-                let gaps = gaps.entry(pool.clone()).or_default();
-                for _ in 0..count {
+            for launch in launches.iter().filter(|launch| !launch.probe) {
+                let gaps = gaps.entry(launch.pool.clone()).or_default();
+                for _ in 0..launch.count {
                     gaps.record_scale_up(view.now_ms);
                 }
             }
         }
-        self.is_scaling_up = !demand.extra_nodes.is_empty();
-        self.propose_pool_sizes(view, &demand, proposal);
-        self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
-    }
-
-    /// Proposes a target size for each pool for which the inner policy has not set one.
-    fn propose_pool_sizes(
-        &self,
-        view: &ClusterSnapshot,
-        demand: &NodeDemand,
-        proposal: &mut Proposal,
-    ) {
-        for pool in view.pools.iter() {
-            let size = pool.nodes + pool.provisioning;
-            let target = match demand.extra_nodes.get(&pool.name) {
-                Some(count) => size.saturating_add(*count).min(pool.max_nodes),
-                None => {
-                    let expired = self
-                        .idle_expiries_ms(pool)
-                        .filter(|&expires_ms| expires_ms <= view.now_ms);
-                    let expired = u32::try_from(expired.count()).unwrap_or(u32::MAX);
-                    // Booting nodes stay in the target: they were needed a moment ago.
-                    size.saturating_sub(expired).max(pool.min_nodes)
-                }
-            };
-            proposal.pools.entry(pool.name.clone()).or_insert(target);
-        }
+        proposal.launches.extend(launches);
     }
 
     /// Returns when a round is needed even without an event, such as for a due scan or an idle timeout.
     fn wake_ms(&self, view: &ClusterSnapshot, has_scanned: bool) -> Option<u64> {
+        let state = &view.state;
+        let has_work = !state.pending.is_empty()
+            || state.index.nodes.evicting > 0
+            || !state.next_specs.is_empty();
+        // A job that has started since the last scan may be worth moving to spot.
+        let mut offerings = view.pools.iter().flat_map(|pool| &pool.offerings);
+        let has_spot = offerings.any(|offering| offering.id.is_spot());
         // The jobs behind a scale-up may be gone, which only the next scan can detect.
-        let needs_scan = self.is_scaling_up || (!has_scanned && !view.state.pending.is_empty());
+        let needs_scan = self.is_scaling_up || (!has_scanned && (has_work || has_spot));
         let scan = needs_scan.then_some(self.next_scan_ms);
         let shrinkable = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
         let idle = shrinkable.flat_map(|pool| self.idle_expiries_ms(pool));
@@ -219,12 +337,15 @@ impl Autoscale {
             None => None,
         };
         // An expired node may not be releasable yet, so it is retried at the next scan.
-        let scale_down = idle
+        let timers = idle
             .chain(consolidation)
+            .chain(self.advice_ms)
+            .chain(self.mover.wake_ms())
             .map(|expires_ms| expires_ms.max(self.next_scan_ms));
-        let backoff_ends = view.pools.iter().map(|pool| pool.denied_until_ms);
-        let retry = backoff_ends.filter(|&at_ms| at_ms > view.now_ms).min();
-        scan.into_iter().chain(scale_down).chain(retry).min()
+        scan.into_iter()
+            .chain(timers)
+            .chain(next_retry_ms(view))
+            .min()
     }
 }
 
@@ -239,6 +360,9 @@ impl Policy for Autoscale {
                 gaps.insert(pool.to_owned(), stored);
             }
         }
+        self.market.restore_state(state);
+        self.mover = SpotMover::default();
+        self.next_scan_ms = 0;
         self.inner.restore_state(state);
     }
 
@@ -248,10 +372,12 @@ impl Policy for Autoscale {
                 updates.push(encode_entry(STATE_SUBJECT, pool, gaps));
             }
         }
-        self.inner.export_state(updates) || self.gaps.is_some()
+        self.market.export_state(updates);
+        self.inner.export_state(updates) || self.has_pools
     }
 
     fn set_scope(&mut self, scope: PolicyScope) {
+        self.scope = scope;
         self.inner.set_scope(scope);
     }
 
@@ -261,144 +387,30 @@ impl Policy for Autoscale {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = self.inner.propose(view, rng);
-        if view.pools.is_empty() {
+        self.has_pools = !view.pools.is_empty();
+        if !self.has_pools || self.scope == PolicyScope::Background {
             return proposal;
         }
+        self.market.observe(view);
         self.track_idle_nodes(view);
         let is_due = self.next_scan_ms <= view.now_ms;
         if is_due {
             self.scan(view, &mut proposal);
         }
+        proposal.waits_for_spot.extend(self.waits_for_spot.clone());
         let wake_ms = self.wake_ms(view, is_due);
         proposal.wake_ms = proposal.wake_ms.into_iter().chain(wake_ms).min();
         proposal
     }
 }
 
-/// The nodes on which pending jobs would start.
-struct NodeDemand {
-    /// Nodes needed beyond those that are present or booting, by pool.
-    extra_nodes: BTreeMap<String, u32>,
-    /// Nodes that would have a job.
-    used_nodes: BTreeSet<NodeId>,
-    /// True if any pending job would start.
-    has_starts: bool,
-}
-
-/// Finds the nodes that pending jobs need, by planning on a cluster with hypothetical nodes.
-fn node_demand(view: &ClusterSnapshot, proposal: &Proposal) -> NodeDemand {
-    let mut cluster = HypotheticalCluster::new(view);
-    for pool in view.pools.iter().filter(|pool| pool.provisioning > 0) {
-        cluster.add_nodes(pool, pool.provisioning);
-    }
-    cluster.start_jobs(proposal);
-
-    let mut pools: Vec<&NodePool> = view.pools.iter().collect();
-    pools.sort_by(|a, b| {
-        let by_price = a.price_per_hour.total_cmp(&b.price_per_hour);
-        by_price.then_with(|| a.name.cmp(&b.name))
-    });
-    let mut pool_by_node = BTreeMap::new();
-    for pool in pools {
-        let headroom = pool
-            .max_nodes
-            .saturating_sub(pool.nodes + pool.provisioning);
-        let count = headroom.min(cluster.pending_workers());
-        if count > 0 && pool.denied_until_ms <= view.now_ms {
-            let added = cluster.add_nodes(pool, count).into_iter();
-            pool_by_node.extend(added.map(|id| (id, &pool.name)));
-            cluster.start_jobs(proposal);
-        }
-    }
-
-    let nodes = cluster.state().nodes.values();
-    let used_nodes: BTreeSet<NodeId> = nodes
-        .filter(|node| !node.jobs.is_empty())
-        .map(|node| node.id)
-        .collect();
-    let mut extra_nodes = BTreeMap::new();
-    for (id, pool) in pool_by_node {
-        if used_nodes.contains(&id) {
-            *extra_nodes.entry(pool.clone()).or_insert(0) += 1;
-        }
-    }
-    NodeDemand {
-        extra_nodes,
-        used_nodes,
-        has_starts: cluster.state().pending.len() < view.state.pending.len(),
-    }
-}
-
-/// A copy of the cluster to which pool nodes can be added.
-struct HypotheticalCluster {
-    what_if: WhatIfCluster,
-    name_counter: u64,
-}
-
-impl HypotheticalCluster {
-    fn new(view: &ClusterSnapshot) -> Self {
-        Self {
-            what_if: WhatIfCluster::new(view),
-            name_counter: 0,
-        }
-    }
-
-    fn state(&self) -> &State {
-        &self.what_if.view().state
-    }
-
-    /// Adds `count` empty nodes and returns their ids.
-    fn add_nodes(&mut self, pool: &NodePool, count: u32) -> BTreeSet<NodeId> {
-        let mut added = BTreeSet::new();
-        for _ in 0..count {
-            let name = self.unused_name();
-            let mut spec = (*pool.node).clone();
-            spec.name.clone_from(&name);
-            spec.address.clone_from(&name);
-            for (index, gpu) in spec.gpus.iter_mut().enumerate() {
-                gpu.uuid = format!("{name}/{index}");
-            }
-            if let Some(id) = self.what_if.add_node(spec) {
-                added.insert(id);
-            }
-        }
-        added
-    }
-
-    fn unused_name(&mut self) -> String {
-        loop {
-            self.name_counter += 1;
-            let name = format!("imagined-{}", self.name_counter);
-            if self.state().node_named(&name).is_none() {
-                return name;
-            }
-        }
-    }
-
-    /// Starts the jobs that fit, in proposal order and then in queue order.
-    fn start_jobs(&mut self, proposal: &Proposal) {
-        let is_start =
-            |bundle: &&ProposedBundle| matches!(bundle.actions[..], [PolicyAction::Start { .. }]);
-        let greedy = Proposal {
-            bundles: proposal.bundles.iter().filter(is_start).cloned().collect(),
-            remaining: RemainingJobs::InQueueOrder,
-            backfill: BackfillMode::Greedy,
-            ..Proposal::default()
-        };
-        let limits = PlanLimits {
-            max_starts: usize::MAX,
-            explain: false,
-            ..PlanLimits::default()
-        };
-        let plan = berth_planner::plan(self.what_if.view(), &greedy, &limits);
-        self.what_if.apply_bundles(plan.bundles);
-    }
-
-    /// Counts the workers of all pending jobs, which bounds the number of useful new nodes.
-    fn pending_workers(&self) -> u32 {
-        let State { pending, jobs, .. } = self.state();
-        let waiting = pending.iter().filter_map(|key| jobs.get(&key.job));
-        let groups = waiting.flat_map(|job| &job.spec.groups);
-        groups.fold(0, |sum, group| sum.saturating_add(group.min_workers))
-    }
+/// Returns when the next back-off of a pool or an offering ends.
+fn next_retry_ms(view: &ClusterSnapshot) -> Option<u64> {
+    let offerings = view.pools.iter().flat_map(|pool| &pool.offerings);
+    let pauses = offerings.map(|offering| offering.unavailable_until_ms);
+    let backoffs = view.pools.iter().map(|pool| pool.denied_until_ms);
+    pauses
+        .chain(backoffs)
+        .filter(|&at_ms| at_ms > view.now_ms)
+        .min()
 }

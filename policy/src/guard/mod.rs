@@ -24,6 +24,7 @@ use berth_planner::{Job, LearnedState, Planner};
 use berth_types::{AttemptEnd, PolicyMode, PolicyStage, SHIPPED_ARTIFACT};
 use rand_chacha::ChaCha8Rng;
 
+use crate::autoscale::sizes_pools;
 use crate::learned::{LearnedPolicy, ModelArtifact, OrderDecision, shipped};
 use crate::preempt::start_at_min_size;
 use crate::priors::FamilyPriors;
@@ -116,7 +117,7 @@ impl PolicyGuard {
             policy.learned.set_scope(self.scope);
             if let Some(approval) = approval {
                 policy.set_approved(approval.is_live_approved, view.now_ms);
-                is_configured_idle = policy.decides_alone(view);
+                is_configured_idle = policy.decides_alone(view, self.configured.name());
             }
         }
         if let Some(policy) = &mut self.candidate {
@@ -169,7 +170,7 @@ impl Policy for PolicyGuard {
                 let context = context_for(&rollout.stage.mode);
                 let mut configured = Proposal::default();
                 let mut unchecked = None;
-                if policy.decides_alone(view) {
+                if policy.decides_alone(view, self.configured.name()) {
                     unchecked = policy.run_learned(&context);
                     // A check is due, and needs the configured proposal for comparison and as the fallback.
                     if unchecked.is_some() {
@@ -284,11 +285,11 @@ impl GuardedPolicy {
         self.accepted_ms = (is_approved && self.suspended_until_ms <= now_ms).then_some(now_ms);
     }
 
-    /// True if the configured policy is needed only for comparisons. With node pools, it also sets their sizes.
-    fn decides_alone(&self, view: &ClusterSnapshot) -> bool {
+    /// True if the configured policy is needed only for comparisons. It may also have to size pools.
+    fn decides_alone(&self, view: &ClusterSnapshot, configured: &str) -> bool {
         view.state.rollout.stage.mode == PolicyMode::Live
             && self.accepted_ms.is_some()
-            && view.pools.is_empty()
+            && (view.pools.is_empty() || !sizes_pools(configured))
     }
 
     /// Creates, updates or drops the instance in `slot` to match the rollout's `stage`.
@@ -364,6 +365,7 @@ impl GuardedPolicy {
             Proposal {
                 pools: configured.pools,
                 launches: configured.launches,
+                waits_for_spot: configured.waits_for_spot,
                 keep_nodes: configured.keep_nodes,
                 ..learned
             }

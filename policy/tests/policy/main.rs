@@ -4,6 +4,7 @@ mod autoscale;
 mod evictions;
 mod guarantees;
 mod live;
+mod offerings;
 mod packing;
 mod rounds;
 

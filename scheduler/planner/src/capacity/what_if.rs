@@ -1,5 +1,7 @@
 //! A hypothetical cluster, for trying out extra nodes, queue moves and plans.
 
+use std::collections::BTreeSet;
+
 use berth_state::apply::apply;
 use berth_state::command::{Command, LogEntry, PlanBundle, ProposalTag};
 use berth_types::{JobId, NodeId, NodeSpec};
@@ -68,6 +70,30 @@ impl WhatIfCluster {
         if !bundles.is_empty() {
             self.apply_command(Command::ApplyPlan { plan: 0, bundles });
         }
+    }
+
+    pub fn lose_node(&mut self, node: NodeId) {
+        let reason = String::new();
+        self.apply_command(Command::MarkNodeLost { node, reason });
+    }
+
+    /// Returns a snapshot in whose queue only `jobs` wait. It can be planned, but no command may be applied to it.
+    pub fn with_queue_of(&self, jobs: &BTreeSet<JobId>) -> ClusterSnapshot {
+        let full = &self.view.state;
+        let mut view = self.view.clone();
+        let state = &mut view.state;
+        state.pending.clear();
+        state.overtaken.clear();
+        state.request_groups.clear();
+        for job in jobs.iter().filter_map(|id| full.job(*id)) {
+            let key = job.pending_key();
+            if full.pending.contains(&key) {
+                state.pending.insert(key);
+                let request = crate::index::request_key_of(full, job);
+                state.request_groups.entry(request).or_default().insert(key);
+            }
+        }
+        view
     }
 
     fn apply_command(&mut self, command: Command) {
