@@ -83,7 +83,10 @@ SUITES = (
     Suite(
         "cloud",
         f"({module('moto')} | (binary(=system) & {module('cloud')}))",
-        ("ec2/", "node-agent/src/join.rs", "scheduler/replica/src/pools", "tests/kit/"),
+        (
+            *("ec2/", "examples/spot/", "node-agent/src/join.rs", "policy/src/autoscale/", "scheduler/replica/src/pools"),
+            *("scheduler/src/provider", "tests/kit/", "tests/tests/system/pools/cloud/"),
+        ),
     ),
     Suite(
         "storage",

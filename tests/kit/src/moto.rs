@@ -171,6 +171,11 @@ impl MotoEc2 {
         self.call(json!(["instances"]))
     }
 
+    /// Repeats a launch as another cluster with a pool of the same name. `cluster` is its tag and its launch key.
+    pub fn copy_launch(&self, launch_key: &str, cluster: &str) {
+        self.call(json!(["copy_launch", launch_key, cluster]))
+    }
+
     pub fn stop(&self, id: &str) {
         self.call(json!(["stop", id]))
     }

@@ -168,6 +168,13 @@ class Proxy:
         answer = self.forward({"Action": "CreateLaunchTemplate", "LaunchTemplateName": name, **query})
         assert answer.status == 200, answer
 
+    def copy_launch(self, launch_key: str, cluster: str) -> None:
+        query = {**self.launches[launch_key].query, "ClientToken": cluster}
+        tag = next(name for name, value in query.items() if value == "berth:cluster")
+        query[tag.removesuffix("Key") + "Value"] = cluster
+        answer = self.run_instances(query)
+        assert answer.status == 200, answer
+
     def stop(self, instance_id: str) -> None:
         self.backend.stop_instances([instance_id])
 

@@ -123,7 +123,7 @@ pub fn add_pool(cluster: &TestCluster) -> anyhow::Result<()> {
     write!(
         file,
         "[[pools]]\nname = \"burst\"\nmax_nodes = {MAX_NODES}\nscale_up = {provider:?}\nscale_down = {provider:?}\n\
-         gpus = 2\ngpu = \"a100\"\ncpus = 16\nmemory = \"16GiB\"\nboot_time = \"5s\"\n"
+         gpus = 2\ngpu = \"a100\"\ngpu_memory = \"40GiB\"\ncpus = 16\nmemory = \"16GiB\"\nboot_time = \"5s\"\n"
     )?;
     Ok(())
 }

@@ -6,6 +6,8 @@ use berth_tests::scenario::TIMEOUT;
 use berth_tests::{ClusterOptions, TestClient, TestCluster, wait};
 use serde_json::Value;
 
+pub(crate) const STEP_FUNCTIONS: &str = include_str!("steps.sh");
+
 // Exit codes of `berth`.
 pub(crate) const FAILED: i32 = 1;
 pub(crate) const USAGE: i32 = 2;
@@ -53,6 +55,20 @@ pub(crate) async fn run_as(cluster: &TestCluster, user: &str, script: &str) -> C
         stdout: String::from_utf8_lossy(&output.stdout).trim().to_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     }
+}
+
+/// Runs a bash script that may use [`STEP_FUNCTIONS`], and in which every command must succeed.
+pub(crate) async fn run_steps(cluster: &TestCluster, script: &str) {
+    let mut bash = cluster.bash(&format!("{STEP_FUNCTIONS}\n{script}"));
+    let output = tokio::time::timeout(std::time::Duration::from_secs(150), bash.output())
+        .await
+        .expect(script)
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 pub(crate) async fn run_json(cluster: &TestCluster, args: &[&str]) -> Value {

@@ -20,6 +20,7 @@ mod nemesis;
 mod outputs;
 mod packages;
 mod policy;
+mod pools;
 mod python;
 mod recorded;
 mod released;

@@ -3,6 +3,8 @@
 use berth_tests::scenario::pool::add_pool;
 use berth_tests::{ClusterOptions, MasterSettings, TestCluster, configure};
 
+use crate::harness::run_steps;
+
 const FUNCTIONS: &str = include_str!("outputs.sh");
 
 async fn prepare(agents: usize, gpus: u32, policy: &'static str) -> TestCluster {
@@ -41,16 +43,7 @@ fn add_directory_store(cluster: &TestCluster) {
 }
 
 async fn run(cluster: &TestCluster, script: &str) {
-    let mut bash = cluster.bash(&format!("{FUNCTIONS}\n{script}"));
-    let output = tokio::time::timeout(std::time::Duration::from_secs(150), bash.output())
-        .await
-        .expect(script)
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    run_steps(cluster, &format!("{FUNCTIONS}\n{script}")).await;
 }
 
 #[tokio::test]

@@ -1,18 +1,4 @@
 # The steps of outputs.rs. They run in the cluster's directory.
-set -eux
-
-eventually() {
-    local deadline=$((SECONDS + 90))
-    until "$@"; do
-        test $SECONDS -lt $deadline
-        sleep 0.5
-    done
-}
-
-# says TEXT COMMAND...
-says() {
-    [[ $("${@:2}" 2>&1) == *"$1"* ]]
-}
 
 # submit NAME KEY...
 submit() {
@@ -66,7 +52,7 @@ has_expired() {
 }
 
 is_pool_down() {
-    ! compgen -G 'pool/burst-*/pid' && ! berth nodes | grep burst- | grep -vi lost
+    ! compgen -G 'pool/burst-*/pid' && ! berth nodes | grep burst- | grep -vi terminated
 }
 
 # The example provider leaves the disks.
