@@ -325,8 +325,10 @@ impl Autoscale {
         // A job that has started since the last scan may be worth moving to spot.
         let mut offerings = view.pools.iter().flat_map(|pool| &pool.offerings);
         let has_spot = offerings.any(|offering| offering.id.is_spot());
+        let is_oversized = view.pools.iter().any(|pool| pool.nodes > pool.max_nodes);
         // The jobs behind a scale-up may be gone, which only the next scan can detect.
-        let needs_scan = self.is_scaling_up || (!has_scanned && (has_work || has_spot));
+        let needs_scan =
+            self.is_scaling_up || is_oversized || (!has_scanned && (has_work || has_spot));
         let scan = needs_scan.then_some(self.next_scan_ms);
         let shrinkable = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
         let idle = shrinkable.flat_map(|pool| self.idle_expiries_ms(pool));

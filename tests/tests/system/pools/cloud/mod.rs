@@ -21,7 +21,7 @@ const MAX_BOOTS: usize = 6;
 /// A probe is given back before this, and so never boots.
 const BOOT_TIME: Duration = Duration::from_secs(2);
 /// The hardware of a g5.xlarge, and listeners on loopback.
-const IMAGE_KEYS: &str = "cpus = 4\ngpus = [{ model = 'a10g', memory = '24GiB', count = 1 }]\n\
+const IMAGE_KEYS: &str = "cpus = 4\ngpus = [{ model = 'a10g', memory = '22888MiB', count = 1 }]\n\
     copies = { listen = '127.0.0.1:0', reserve = '1MiB' }";
 
 #[derive(Clone, Copy)]
