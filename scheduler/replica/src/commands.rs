@@ -8,6 +8,7 @@ use std::sync::Arc;
 use berth_api::{Request, Response};
 use berth_state::apply::{CommandResult, Rejection};
 use berth_state::command::{Command, JobCommand, PolicyCommand, RELEASE_0_5, ServiceCommand};
+use berth_state::pools::PoolUpdate;
 use berth_state::{Node, State, query};
 use berth_types::{
     AccessRole, AdminChange, ApiError, CancelOutcome, DEFAULT_QUEUE, JobChange, JobId, NodeId,
@@ -159,6 +160,8 @@ fn done_text(request: &Request) -> String {
         Request::RemoveMaster { id } => format!("master {id} is removed"),
         Request::OrderMessages(order) => notifications::done_text(order),
         Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
+        Request::PausePool { name, .. } => format!("pool {name} is paused; its nodes keep working"),
+        Request::ResumePool { name, .. } => format!("pool {name} may launch nodes again"),
         Request::ApplyConfig { .. } => "the configuration is in effect".to_owned(),
         Request::SetWindow(reservation) => format!("reservation {} is set", reservation.name),
         Request::DeleteWindow(name) => format!("reservation {name} is deleted"),
@@ -284,7 +287,28 @@ impl Leader<'_> {
             Request::UpdateKey(key) => Ok(Command::Serve(ServiceCommand::UpdateKey(key.clone()))),
             Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
-            _ => return admin_command(self.state, request).map(Ok),
+            _ => return self.site_command(request),
+        })
+    }
+
+    fn site_command(&self, request: &Request) -> Option<Result<Command, ApiError>> {
+        Some(match request {
+            Request::PausePool { name, reason, user } => {
+                let pause = PoolUpdate::Pause {
+                    user: user.clone(),
+                    reason: reason.clone(),
+                };
+                self.pool_command(name, pause)
+            }
+            Request::ResumePool { name, user } => {
+                self.pool_command(name, PoolUpdate::Resume { user: user.clone() })
+            }
+            Request::ApplyConfig { config, .. }
+                if let Err(error) = self.check_site_pools(config) =>
+            {
+                Err(error)
+            }
+            _ => Ok(admin_command(self.state, request)?),
         })
     }
 

@@ -40,11 +40,7 @@ pub(crate) fn stores_for(
 impl Leader<'_> {
     /// Also considers pools that have no node at the moment.
     pub(crate) fn find_s3_program(&self, user: &str) -> Response {
-        let mut pool_nodes = self
-            .config
-            .pools
-            .iter()
-            .map(|pool| self.pools.node_spec(pool));
+        let mut pool_nodes = self.pools.templates();
         let exists = self.state.has_s3_program(user)
             || pool_nodes.any(|node| node.admission.has_s3_program(user));
         Response::S3Program { exists }

@@ -84,7 +84,7 @@ impl Replica {
             for change in &changes.nodes {
                 leader
                     .pools
-                    .on_node_changed(&leader.config.pools, leader.state, change);
+                    .on_node_changed(leader.state, change, leader.now_ms);
             }
             if has_finished_jobs {
                 leader.rounds.on_jobs_finished(leader.now_ms);
@@ -115,6 +115,7 @@ impl Leader<'_> {
         out: &mut Vec<Effect>,
     ) {
         self.agents.on_committed(self.state, command, self.now_ms);
+        self.update_pools_after(command, out);
         match (command, result) {
             (Command::ApplyPlan { .. }, _) => {
                 let has_rejections = match result {
@@ -130,9 +131,6 @@ impl Leader<'_> {
             (Command::RegisterNode { spec, .. }, _) => {
                 self.rounds.request();
                 self.on_registered(&spec.name, out);
-            }
-            (Command::RecordOperation(OperationStep::SetInstance(name, _)), _) => {
-                self.pools.records.on_applied(name);
             }
             (Command::RecordOrphans(node, tasks), _) => self.on_orphans_recorded(*node, tasks, out),
             (Command::MarkNodeLost { node, .. }, _) => {
@@ -164,6 +162,7 @@ impl Leader<'_> {
             (
                 Command::RecordProgress { .. }
                 | Command::RecordUsage(_)
+                | Command::RecordOperation(OperationStep::SetInstance(..))
                 | Command::RecordNotes(_)
                 | Command::RecordTurns(_)
                 | Command::OpenBackfillWindows(_)
@@ -185,7 +184,7 @@ impl Leader<'_> {
         if job.ignores_checkpoint_requests() {
             // Such a job can be preempted or resized only now.
             self.rounds.request_for_policy();
-        } else if is_first && !self.config.pools.is_empty() {
+        } else if is_first && !self.pools.is_empty() {
             // An attempt's first checkpoint lets a pool consolidate its node.
             self.rounds.request();
         }

@@ -14,7 +14,6 @@ use bytes::Bytes;
 
 use crate::object_store::{StoreAnswer, StoreRequest};
 use crate::peer::PeerMessage;
-use crate::pools::ProviderRequest;
 use crate::reads::PreparedRead;
 use berth_planner::Plan;
 use berth_planner::policy::ClusterSnapshot;
@@ -83,13 +82,6 @@ pub enum Input {
         /// `None` if the policy failed or panicked, and the shell used no fallback.
         plan: Option<Box<Plan>>,
     },
-    /// Answer to [`Effect::Provide`].
-    Provided {
-        node: String,
-        request: ProviderRequest,
-        /// Whether the provider succeeded. After a launch, the node is then booting.
-        ok: bool,
-    },
     /// Answer to [`Effect::CallProvider`].
     ProviderAnswer {
         id: u64,
@@ -138,13 +130,6 @@ pub enum Effect {
         /// Repeated in the answer.
         round: u64,
         view: Box<ClusterSnapshot>,
-    },
-    /// Ask a pool's provider to launch or terminate a node, then feed [`Input::Provided`]. Must be idempotent, since
-    /// this or a later leader may repeat the request.
-    Provide {
-        pool: String,
-        node: String,
-        request: ProviderRequest,
     },
     /// Call a pool's provider off the event loop, then feed [`Input::ProviderAnswer`], also after a failure or timeout.
     CallProvider(Box<PoolCall>),

@@ -59,7 +59,7 @@ impl LeaderMemory {
             agents: AgentTracker::new(state, now_ms),
             rounds: RoundScheduler::new(),
             rollout_stats: RolloutStats::default(),
-            pools: PoolManager::new(&config.pools, state, now_ms),
+            pools: PoolManager::new(config, state, now_ms, term, tenure),
             services: ServiceManager::default(),
             changes: ChangeTracker::new(term, tenure),
             long_wait_cursor: JobId(0),

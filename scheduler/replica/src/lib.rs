@@ -75,7 +75,7 @@ pub use clock::{ClockReport, MAX_CLOCK_DIFFERENCE_MS};
 pub use config::{Bootstrap, ProviderConfig, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input, PoolCall};
 pub use peer::{PeerDecodeError, PeerMessage};
-pub use pools::{PoolConfig, ProviderRequest};
+pub use pools::{PoolConfig, cluster_tag};
 pub use reads::{PreparedRead, ReadCost};
 pub use services::{LearnedScaling, learned_scaling, request_history};
 pub use submission::MAX_WORKFLOW_ERRORS;
@@ -291,8 +291,8 @@ impl Replica {
             Input::PolicyAnswer { round, plan } => {
                 self.if_leading(|leader| leader.on_policy_answer(round, plan));
             }
-            Input::Provided { node, request, ok } => {
-                self.if_leading(|leader| leader.on_provider_result(&node, request, ok));
+            Input::ProviderAnswer { id, result } => {
+                self.if_leading(|leader| leader.on_provider_answer(id, &result));
             }
             Input::StoreAnswer(answer) => self.if_leading(|leader| leader.on_store_answer(*answer)),
             Input::StateChecked(violation) => self.on_state_checked(violation),

@@ -1,8 +1,6 @@
 //! Counts the nodes that pools could launch, so that no job is rejected for lack of them.
 
-use std::sync::Arc;
-
-use berth_state::pools::{GrownCluster, PoolStatus};
+use berth_state::pools::GrownCluster;
 
 use super::leader::Leader;
 
@@ -20,11 +18,10 @@ impl Leader<'_> {
             }
         }
         for pool in &self.config.pools {
-            let spec = Arc::new(pool.to_spec());
-            // What was observed under another configuration no longer holds.
-            match state.pool(&pool.name) {
-                Some(status) if status.spec == spec => cluster.add_pool(&pool.name, status),
-                _ => cluster.add_pool(&pool.name, &PoolStatus::new(spec)),
+            if !state.site_pools().contains_key(&pool.name)
+                && let Some(status) = self.pools.status(&pool.name)
+            {
+                cluster.add_pool(&pool.name, status);
             }
         }
         cluster

@@ -235,6 +235,7 @@ impl Leader<'_> {
             Request::ListPods(pod_query) => self.list_pods(*pod_query),
             Request::Route(report) => self.on_gateway_report(report),
             Request::FindS3Program { user } => self.find_s3_program(user),
+            Request::ListPools => Response::Pools(self.pools.client_views(self.state, self.now_ms)),
             Request::Status => Response::Status(Box::new(self.status_view())),
             Request::GetPolicy => Response::Policy(Box::new(self.policy_view())),
             Request::ExplainPolicy { job } => self.explain_policy(*job),

@@ -183,7 +183,7 @@ impl Leader<'_> {
 
         let is_woken = rounds.has_new_policy || rounds.wake_ms.is_some_and(|at_ms| at_ms <= now_ms);
         // Freed capacity may leave a node idle, which its pool must see even without pending jobs.
-        let is_pool_due = (is_woken || rounds.may_have_capacity) && !self.config.pools.is_empty();
+        let is_pool_due = (is_woken || rounds.may_have_capacity) && !self.pools.is_empty();
         let is_learning_due = rounds.learn_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         let has_work = has_jobs_to_plan(self.state)
             || (is_woken && !self.state.active.is_empty())
@@ -218,11 +218,9 @@ impl Leader<'_> {
             now_ms,
             state: self.state.clone(),
             estimates: self.agents.job_estimates(self.state, now_ms),
-            pools: self
-                .pools
-                .policy_views(&self.config.pools, self.state, now_ms),
+            pools: self.pools.policy_views(self.state, now_ms),
             telemetry: self.agents.telemetry().clone(),
-            observations: Default::default(),
+            observations: self.pools.observations(),
         });
         out.push(Effect::AskPolicy { round, view });
         true

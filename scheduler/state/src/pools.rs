@@ -51,7 +51,7 @@ pub enum PoolUpdate {
     /// Deletes the status of a pool that has no instances and is not in the site file.
     Forget,
     /// Records all instances of a launch by node name, or none if a name is taken, the pool is paused or removed, or it
-    /// would exceed `max_nodes`.
+    /// would exceed `max_nodes`. For a `[[pools]]` table the leader checks that, since its dead nodes do not count.
     BeginLaunch(BTreeMap<String, PoolInstance>),
     /// The provider has confirmed that an instance is gone, so nothing runs on its node.
     EndInstance {

@@ -121,9 +121,7 @@ impl Leader<'_> {
             return;
         }
 
-        let launchable = self
-            .pools
-            .launchable_nodes(&self.config.pools, state, now_ms);
+        let launchable = self.pools.launchable_nodes(state, now_ms);
         let Some(mut planner) = FailoverPlanner::new(state, &launchable) else {
             return;
         };

@@ -19,6 +19,7 @@ use super::standbys::SentStandby;
 use super::task_validity::is_abandoned;
 use crate::leader::Leader;
 use crate::object_store::may_use_store;
+use crate::pools::PoolManager;
 use crate::{Effect, Replica};
 
 /// One agent connection, and what has been sent over it.
@@ -178,6 +179,10 @@ impl AgentTracker {
         self.sessions.get(self.session_by_node.get(&node)?)
     }
 
+    pub(crate) fn has_session(&self, name: &str) -> bool {
+        self.sessions_by_name.contains_key(name)
+    }
+
     fn add_session(&mut self, id: u64, session: NodeSession) {
         let name = session.spec.name.clone();
         self.sessions_by_name.entry(name).or_default().insert(id);
@@ -226,6 +231,18 @@ impl Leader<'_> {
                 cause: CloseCause::Redirected,
                 reason: format!("this is cluster {cluster_id:016x}, the agent has served {agent_cluster_id:016x}"),
                 leader: self.announced.leader(self.raft),
+            });
+            return;
+        }
+        if let Some(reason) =
+            self.pools
+                .registration_refusal(self.state, &hello.spec.name, hello.incarnation)
+        {
+            out.push(Effect::CloseAgent {
+                session: id,
+                cause: CloseCause::NameTaken,
+                reason,
+                leader: None,
             });
             return;
         }
@@ -283,6 +300,7 @@ impl Leader<'_> {
         let registered = session.node.and_then(|node| self.state.nodes.get(&node));
         let logs_full_spec = codec::layout(self.state.cluster_version) == RecordLayout::Growing;
         let mut spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
+        PoolManager::complete_spec(self.state, &mut spec);
         if let Some(site) = &self.config.site_store
             && spec.admission.capabilities.object_store
             && !may_use_store(
@@ -299,7 +317,12 @@ impl Leader<'_> {
                 || (!logs_full_spec && *node.spec == to_0_1_0_spec(&spec));
             !node.lost && node.incarnation == session.incarnation && is_same_spec
         };
-        if !registered.is_some_and(is_unchanged) {
+        if !registered.is_some_and(is_unchanged)
+            && self
+                .pools
+                .registration_refusal(self.state, &spec.name, session.incarnation)
+                .is_none()
+        {
             session.registering = true;
             let incarnation = session.incarnation;
             self.proposals

@@ -1,186 +1,176 @@
-//! Classifies the nodes of a pool by their lifecycle state. A released node is one that is drained for scaling down.
+//! Classifies the instances of a pool. A released node is one that is drained for scaling down.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
-use super::{PoolConfig, PoolManager, is_released};
-use berth_state::{Node, NodeSummary, RecordChange, State};
-use berth_types::{NodeId, NodeState};
+use berth_state::{Node, State};
+use berth_types::pool::{InstancePhase, OfferingId};
+use berth_types::{DrainCause, NodeDrain};
 
-/// An index of one pool's registered nodes, updated from state changes.
-#[derive(Default)]
-pub(super) struct PoolRoster {
-    /// Nodes that are neither lost nor released.
-    serving: BTreeSet<NodeId>,
-    /// Nodes that are either lost or released. A node that is both has left the pool.
-    out_of_service: BTreeSet<NodeId>,
-    /// Nodes that are drained for any reason, and not lost.
-    pub(super) drained: BTreeSet<NodeId>,
-    /// Nodes that are not lost, ordered by GPU count.
-    pub(super) by_gpu_count: BTreeSet<(usize, NodeId)>,
-}
+use super::ManagedPool;
 
-/// The nodes of one pool.
 #[derive(Default)]
 pub(super) struct PoolMembers<'s> {
     serving: u32,
     /// Lost nodes that are still expected back.
     lost: Vec<&'s Node>,
-    pub(super) launching: u32,
+    /// Nodes that are queued, launching or booting, apart from probes.
+    pub(super) starting: BTreeMap<OfferingId, u32>,
     /// Idle nodes that have been lost for too long to be expected back.
     pub(super) dead: Vec<&'s Node>,
     /// Released nodes whose termination has not begun.
     pub(super) released: Vec<&'s Node>,
+    /// Spot nodes that the provider is about to reclaim.
+    pub(super) interrupted: Vec<&'s Node>,
     pub(super) terminating: u32,
 }
 
 impl PoolMembers<'_> {
+    pub(super) fn nodes(&self) -> u32 {
+        self.serving + saturating_u32(self.lost.len())
+    }
+
+    pub(super) fn provisioning(&self) -> u32 {
+        self.starting.values().sum()
+    }
+
     /// The number of nodes that count towards the target size.
     pub(super) fn size(&self) -> u32 {
-        self.serving
-            .saturating_add(saturating_u32(self.lost.len()))
-            .saturating_add(self.launching)
-    }
-
-    /// How many more nodes `max_nodes` allows. Released and terminating nodes still count.
-    pub(super) fn headroom(&self, pool: &PoolConfig) -> u32 {
-        let total = self.size().saturating_add(self.terminating);
-        let total = total.saturating_add(self.reusable());
-        pool.max_nodes.saturating_sub(total)
-    }
-
-    /// The number of released nodes, which only need to be undrained.
-    pub(super) fn reusable(&self) -> u32 {
-        saturating_u32(self.released.len())
-    }
-
-    /// The number of lost nodes that would count as dead if no job waited for them.
-    pub(super) fn overdue(&self, pool: &PoolConfig, now_ms: u64) -> u32 {
-        let lost = self.lost.iter();
-        saturating_u32(lost.filter(|node| is_overdue(pool, node, now_ms)).count())
+        self.nodes() + self.provisioning()
     }
 
     /// Whether most nodes are lost. Machines rarely die together, so the network is the likely cause, and they may
     /// still be working.
     pub(super) fn is_partitioned(&self) -> bool {
         let lost = self.lost.len() + self.dead.len();
-        let total = self.serving as usize + lost + self.released.len();
-        lost * 2 > total
+        let released = self.released.iter().filter(|node| !node.lost);
+        lost > self.serving as usize + released.count()
     }
 }
 
-impl PoolManager {
-    pub(crate) fn on_node_changed(
-        &mut self,
-        pools: &[PoolConfig],
-        state: &State,
-        change: &RecordChange<NodeId, NodeSummary>,
-    ) {
-        // Most changes are tasks that come and go, which do not affect a roster.
-        if let (Some(before), Some(after)) = (&change.before, &change.after)
-            && before.state == NodeState::Ready
-            && after.state == NodeState::Ready
-            && Arc::ptr_eq(&before.spec, &after.spec)
-        {
-            return;
-        }
-        let id = change.id;
-        for pool in pools {
-            let Some(roster) = self.rosters.get_mut(&pool.name) else {
-                continue;
-            };
-            if let Some(before) = &change.before {
-                roster.serving.remove(&id);
-                roster.drained.remove(&id);
-                roster.out_of_service.remove(&id);
-                roster.by_gpu_count.remove(&(before.spec.gpus.len(), id));
-            }
-            let Some(node) = state.nodes.get(&id).filter(|node| pool.owns(node)) else {
-                continue;
-            };
-            let has_left = node.lost && is_released(node);
-            if has_left {
-                continue;
-            }
-            if node.lost || is_released(node) {
-                roster.out_of_service.insert(id);
-            } else {
-                roster.serving.insert(id);
-            }
-            if !node.lost && node.drain.is_some() {
-                roster.drained.insert(id);
-            }
-            if !node.lost {
-                roster.by_gpu_count.insert((node.spec.gpus.len(), id));
-            }
-        }
-    }
+pub(super) fn is_interrupted(node: &Node) -> bool {
+    node.spec.admission.spot
+        && node.drain.as_ref().map(NodeDrain::cause) == Some(DrainCause::Shutdown)
+}
 
-    /// The registered nodes, of any pool, that are launching or terminating.
-    pub(super) fn in_transit<'s>(&self, state: &'s State) -> BTreeMap<NodeId, &'s Node> {
-        let names = self.launching.keys().chain(self.terminating.names());
-        let nodes = names.filter_map(|name| state.node_named(name));
-        nodes.map(|node| (node.id, &**node)).collect()
-    }
+pub(super) fn saturating_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
 
-    /// The nodes in service, the newest first.
-    pub(super) fn serving<'s>(
-        &'s self,
-        pool: &PoolConfig,
-        state: &'s State,
-    ) -> impl Iterator<Item = &'s Node> {
-        let in_transit = self.in_transit(state);
-        let ids = self.rosters[&pool.name].serving.iter().rev();
-        ids.filter(move |id| !in_transit.contains_key(id))
-            .filter_map(|id| state.nodes.get(id).map(AsRef::as_ref))
-    }
-
-    pub(super) fn members<'s>(
-        &self,
-        pool: &PoolConfig,
-        state: &'s State,
-        now_ms: u64,
-    ) -> PoolMembers<'s> {
-        let launching = self.launching.keys().filter(|name| pool.owns_name(name));
-        let roster = &self.rosters[&pool.name];
-        let in_transit = self.in_transit(state);
-        let serving_in_transit = in_transit.keys().filter(|id| roster.serving.contains(id));
+impl ManagedPool {
+    pub(super) fn members<'s>(&self, state: &'s State, now_ms: u64) -> PoolMembers<'s> {
         let mut members = PoolMembers {
-            serving: saturating_u32(roster.serving.len() - serving_in_transit.count()),
-            launching: saturating_u32(launching.count()),
-            terminating: self.terminating.count(&pool.name),
+            serving: saturating_u32(self.instances.len() - self.watched.len()),
             ..PoolMembers::default()
         };
-        let out_of_service = roster
-            .out_of_service
-            .iter()
-            .filter(|id| !in_transit.contains_key(id));
-        for node in out_of_service.filter_map(|id| state.nodes.get(id)) {
-            if !node.lost {
+        for queued in self.queued.iter().filter(|queued| !queued.request.probe) {
+            let request = &queued.request;
+            *members
+                .starting
+                .entry(request.offering.clone())
+                .or_default() += request.count;
+        }
+        for (name, instance) in self.watched_instances() {
+            let record = &instance.record;
+            if instance.has_ended || instance.is_probe || record.phase == InstancePhase::Terminating
+            {
+                members.terminating += 1;
+                continue;
+            }
+            let node: Option<&Node> = state.node_named(name).map(|node| &**node);
+            let is_ready = node.is_some_and(|node| !node.lost && !super::is_released(node));
+            if record.is_restored && !is_ready {
+                // It may serve the original cluster.
+                continue;
+            }
+            if instance.is_starting() && !is_ready {
+                *members.starting.entry(record.offering.clone()).or_default() += 1;
+                continue;
+            }
+            let Some(node) = node else { continue };
+            if record.phase == InstancePhase::Draining {
                 members.released.push(node);
-            } else if is_dead(pool, node, now_ms) {
+            } else if self.is_overdue(node, now_ms) && node.is_idle() {
                 members.dead.push(node);
-            } else {
+            } else if is_interrupted(node) {
+                members.interrupted.push(node);
+            } else if node.lost {
                 members.lost.push(node);
+            } else {
+                members.serving += 1;
             }
         }
         members
     }
-}
 
-/// A lost node does not count as dead while a job waits for it.
-fn is_dead(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
-    is_overdue(pool, node, now_ms) && node.is_idle()
-}
+    /// The nodes in service, the newest first. Visits all instances.
+    pub(super) fn serving<'s>(&self, state: &'s State) -> Vec<&'s Node> {
+        let mut nodes: Vec<&Node> = Vec::new();
+        for (name, instance) in &self.instances {
+            if instance.record.phase == InstancePhase::Running
+                && !instance.record.is_restored
+                && let Some(node) = state.node_named(name)
+                && !node.lost
+            {
+                nodes.push(node);
+            }
+        }
+        nodes.sort_by_key(|node| std::cmp::Reverse(node.id));
+        nodes
+    }
 
-/// Whether a node has been lost for longer than the boot timeout. A node that an operator has drained is exempt.
-fn is_overdue(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
-    let drain = node.drain.as_ref();
-    let is_operator_drained = drain.is_some_and(|drain| !drain.ends_when_healthy());
-    let deadline_ms = node.since_ms.saturating_add(pool.boot_timeout_ms());
-    node.lost && deadline_ms <= now_ms && !is_operator_drained
-}
+    /// How many more instances `max_nodes` allows.
+    pub(super) fn headroom(&self, members: &PoolMembers<'_>) -> u32 {
+        let mut count = self.instances.len() + self.listings.unrecorded_count();
+        if self.has_up_down_scripts() {
+            // Without listings, only a new node can show that the dead ones are not merely cut off.
+            count -= members.dead.len();
+        }
+        self.status
+            .spec
+            .max_nodes
+            .saturating_sub(saturating_u32(count))
+    }
 
-fn saturating_u32(count: usize) -> u32 {
-    u32::try_from(count).unwrap_or(u32::MAX)
+    /// How many nodes the pool could add now. A lost node is replaced once no job waits for it.
+    pub(super) fn max_growth(&self, state: &State, now_ms: u64) -> u32 {
+        let members = self.members(state, now_ms);
+        let reusable = members
+            .released
+            .iter()
+            .filter(|node| self.is_reusable(node));
+        let reusable = saturating_u32(reusable.count());
+        if !self
+            .templates
+            .keys()
+            .any(|offering| self.is_available(offering, now_ms))
+            || self.is_at_spending_limit(state, now_ms)
+        {
+            return reusable;
+        }
+        let overdue = members
+            .lost
+            .iter()
+            .filter(|node| self.is_overdue(node, now_ms));
+        self.headroom(&members)
+            .saturating_add(reusable + saturating_u32(overdue.count()))
+    }
+
+    /// Whether a released node may return to service.
+    pub(super) fn is_reusable(&self, node: &Node) -> bool {
+        let instance = self.instances.get(node.name());
+        !node.lost
+            && instance.is_some_and(|instance| {
+                instance.record.phase == InstancePhase::Draining
+                    && !instance.is_retired
+                    && !self.is_outdated(&instance.record)
+            })
+    }
+
+    /// Whether a node has been lost for longer than the boot timeout. A node that an operator has drained is exempt.
+    fn is_overdue(&self, node: &Node, now_ms: u64) -> bool {
+        let drain = node.drain.as_ref();
+        let is_operator_drained = drain.is_some_and(|drain| !drain.ends_when_healthy());
+        let deadline_ms = node.since_ms.saturating_add(self.boot_timeout_ms());
+        node.lost && deadline_ms <= now_ms && !is_operator_drained
+    }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::Node;
 use berth_state::command::{Command, RELEASE_0_5};
-use berth_state::operations::OperationStep;
+use berth_state::operations::{InstancePhase, OperationStep};
 use berth_state::outputs::OutputStep;
 use berth_types::outputs::{OutputOrder, OutputProgress};
 use berth_types::units::pluralise;
@@ -71,17 +71,13 @@ impl Leader<'_> {
             return;
         }
         let mut earlier = std::mem::take(&mut self.pools.outputs.0);
-        let drained: Vec<NodeId> = self
-            .pools
-            .rosters
-            .values()
-            .flat_map(|roster| &roster.drained)
-            .copied()
-            .collect();
-        for node in drained.iter().filter_map(|id| state.nodes.get(id)) {
-            let is_in_transit = self.pools.launching.contains_key(node.name())
-                || self.pools.terminating.contains(node.name());
-            if is_in_transit || !node.is_idle() || state.has_settled_outputs(node) {
+        let phases = [InstancePhase::Running, InstancePhase::Draining];
+        for node in self.pools.watched_nodes(state, &phases) {
+            if node.lost
+                || node.drain.is_none()
+                || !node.is_idle()
+                || state.has_settled_outputs(node)
+            {
                 continue;
             }
             let mut save = match earlier.remove(&node.id) {
@@ -141,7 +137,7 @@ impl Leader<'_> {
                     .spec
                     .admission
                     .may_hold_outputs_of(&node.spec.admission)
-                && !self.config.pools.iter().any(|pool| pool.owns(other))
+                && !self.pools.owns(other)
         });
         // A drained node may be about to be removed.
         if candidates.iter().any(|other| other.drain.is_none()) {

@@ -9,15 +9,16 @@ use std::sync::Arc;
 use berth_agent_protocol::{AgentReport, Directive, LaunchTask, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
 pub(crate) use berth_fixtures::{task_key, uuid_v7};
-use berth_planner::policy::{NodePool, Policy, ProposedBundle};
+use berth_planner::policy::{CapacityObservation, LaunchRequest, NodePool, Policy, ProposedBundle};
 use berth_planner::{BackfillMode, ClusterSnapshot, PlanLimits, PolicyAction, Proposal};
 use berth_raft::{Membership, RaftSnapshot, RecoveredLog, SnapshotMeta};
 use berth_replica::object_store::{SiteStore, StoreRequest};
 use berth_replica::{
-    Bootstrap, Effect, Input, PeerMessage, PoolConfig, PreparedRead, ProviderRequest, Replica,
-    ReplicaConfig,
+    Bootstrap, Effect, Input, PeerMessage, PoolCall, PoolConfig, PreparedRead, ProviderConfig,
+    Replica, ReplicaConfig,
 };
 use berth_state::{FinishedJob, PendingKey, State, codec};
+use berth_types::pool::ProviderKind;
 use berth_types::{
     ApiError, CheckpointRecord, Epoch, JobId, JobSpec, JobView, MasterId, MasterInfo, NodeDrain,
     NodeSpec, TaskInventory, TaskKey,
@@ -93,8 +94,11 @@ pub(crate) struct ReplicaCluster {
     pub(crate) pool_targets: BTreeMap<String, u32>,
     /// The pools in the policy's latest snapshot.
     pub(crate) policy_pools: Arc<[NodePool]>,
-    /// Requests sent to the node provider, with the node's name.
-    pub(crate) provider_requests: Vec<(String, ProviderRequest)>,
+    pub(crate) observations: Arc<[CapacityObservation]>,
+    /// Launches for the policy's next plan.
+    pub(crate) pool_launches: Vec<LaunchRequest>,
+    /// Calls to pools' providers, oldest first.
+    pub(crate) provider_calls: Vec<PoolCall>,
     /// Unanswered requests to object stores.
     pub(crate) store_requests: Vec<StoreRequest>,
     /// The site's store for masters that restart from now on.
@@ -165,7 +169,12 @@ impl ReplicaCluster {
         self.start_master(config, RecoveredLog::default());
     }
 
-    pub(crate) fn start_master(&mut self, config: ReplicaConfig, log: RecoveredLog) {
+    pub(crate) fn start_master(&mut self, mut config: ReplicaConfig, log: RecoveredLog) {
+        let provider = ProviderConfig {
+            kind: ProviderKind::Script,
+            timeout_ms: 10_000,
+        };
+        config.providers.insert("cloud".to_owned(), provider);
         let id = config.id;
         let (replica, effects) = Replica::new(config, log).unwrap();
         self.replicas.insert(id, replica);
@@ -318,15 +327,7 @@ impl ReplicaCluster {
                 Effect::AskPolicy { round, .. } if self.policy_paused => {
                     self.unanswered_rounds.push(round)
                 }
-                Effect::AskPolicy { round, view } => {
-                    self.policy_pools = Arc::clone(&view.pools);
-                    let mut plan =
-                        berth_planner::decide(&mut FifoPolicy, &view, &PlanLimits::default());
-                    plan.pools.clone_from(&self.pool_targets);
-                    let plan = Some(Box::new(plan));
-                    self.inputs
-                        .push_back((id, Input::PolicyAnswer { round, plan }));
-                }
+                Effect::AskPolicy { round, view } => self.answer_round(id, round, &view),
                 Effect::Publish(events) => {
                     let jobs = events.iter().filter_map(|event| event.job);
                     self.published_jobs.extend(jobs.map(|job| (id, job)));
@@ -348,9 +349,7 @@ impl ReplicaCluster {
                         self.apply_effects(id, vec![read.origin.reply(answer)]);
                     }
                 }
-                Effect::Provide { node, request, .. } => {
-                    self.provider_requests.push((node, request))
-                }
+                Effect::CallProvider(call) => self.provider_calls.push(*call),
                 Effect::CheckState(state) => self
                     .inputs
                     .push_back((id, Input::StateChecked(state.first_violation()))),
@@ -360,6 +359,28 @@ impl ReplicaCluster {
                 _ => {}
             }
         }
+    }
+
+    fn answer_round(&mut self, id: MasterId, round: u64, view: &ClusterSnapshot) {
+        self.policy_pools = Arc::clone(&view.pools);
+        self.observations = Arc::clone(&view.observations);
+        let mut plan = berth_planner::decide(&mut FifoPolicy, view, &PlanLimits::default());
+        plan.pools.clone_from(&self.pool_targets);
+        plan.launches = std::mem::take(&mut self.pool_launches);
+        for launch in &plan.launches {
+            let pool = view
+                .pools
+                .iter()
+                .find(|pool| pool.name == launch.pool)
+                .unwrap();
+            *plan
+                .pools
+                .entry(pool.name.clone())
+                .or_insert(pool.nodes + pool.provisioning) += launch.count;
+        }
+        let plan = Some(Box::new(plan));
+        self.inputs
+            .push_back((id, Input::PolicyAnswer { round, plan }));
     }
 
     fn append_history(&mut self, jobs: Vec<FinishedJob>) {

@@ -2,6 +2,7 @@
 //!
 //! Nodes are named `big-0`, `big-1` and so on, and the helpers refer to them by that number.
 
+mod listed;
 mod outputs;
 
 use std::collections::BTreeSet;
@@ -9,10 +10,11 @@ use std::sync::Arc;
 
 use berth_api::Request;
 use berth_planner::policy::POOL_LABEL;
-use berth_replica::ProviderRequest::{Bring, TakeAway};
-use berth_replica::{Input, PoolConfig, ProviderRequest};
-use berth_types::{JobId, JobState, NodeDrain, NodeId, NodeSpec, TaskInventory};
+use berth_replica::{Input, PoolCall, PoolConfig};
+use berth_types::pool::{ProviderCall, ProviderError, ProviderErrorKind, ProviderReply};
+use berth_types::{JobId, JobState, MasterId, NodeDrain, NodeId, NodeSpec, TaskInventory};
 
+use self::PoolScript::{Down, Up};
 use crate::cluster::{
     ReplicaCluster, TICK_MS, cancel_request, drain_request, exit, gang, node, running, task_key,
 };
@@ -28,6 +30,27 @@ struct PoolFixture {
     cluster: ReplicaCluster,
     /// Sessions that send heartbeats.
     live_sessions: BTreeSet<u64>,
+    /// How many provider calls `take_requests` has returned.
+    taken_calls: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum PoolScript {
+    Up,
+    Down,
+}
+
+fn script_runs(call: &PoolCall) -> Vec<(String, PoolScript)> {
+    match &call.call {
+        ProviderCall::Launch(launch) => {
+            launch.nodes.iter().map(|node| (node.clone(), Up)).collect()
+        }
+        ProviderCall::Terminate(targets) => targets
+            .iter()
+            .map(|target| (target.node.clone(), Down))
+            .collect(),
+        other => panic!("up and down scripts cannot answer {other:?}"),
+    }
 }
 
 fn pool_node(name: &str) -> NodeSpec {
@@ -38,6 +61,10 @@ fn pool_node(name: &str) -> NodeSpec {
 
 impl PoolFixture {
     fn start(masters: u64, min_nodes: u32) -> Self {
+        Self::with_old_masters(masters, BTreeSet::new(), min_nodes)
+    }
+
+    fn with_old_masters(masters: u64, old_masters: BTreeSet<MasterId>, min_nodes: u32) -> Self {
         let pool = PoolConfig {
             name: "big".to_owned(),
             node: Arc::new(pool_node("")),
@@ -47,7 +74,8 @@ impl PoolFixture {
             price_per_hour: 1.0,
         };
         Self {
-            cluster: ReplicaCluster::with_pools(masters, BTreeSet::new(), &[pool]),
+            cluster: ReplicaCluster::with_pools(masters, old_masters, &[pool]),
+            taken_calls: 0,
             live_sessions: BTreeSet::new(),
         }
     }
@@ -93,24 +121,41 @@ impl PoolFixture {
         }
     }
 
-    fn provider_succeeds(&mut self, number: u64, request: ProviderRequest) {
-        self.provider_reply(number, request, true);
+    fn provider_succeeds(&mut self, number: u64, request: PoolScript) {
+        let reply = match request {
+            Up => ProviderReply::Launched(Vec::new()),
+            Down => ProviderReply::Terminated,
+        };
+        self.provider_reply(number, request, Ok(reply));
     }
 
-    fn provider_fails(&mut self, number: u64, request: ProviderRequest) {
-        self.provider_reply(number, request, false);
+    fn provider_fails(&mut self, number: u64, request: PoolScript) {
+        let error = ProviderError::new(ProviderErrorKind::Unknown, "", "exit status 1");
+        self.provider_reply(number, request, Err(error));
     }
 
-    fn provider_reply(&mut self, number: u64, request: ProviderRequest, ok: bool) {
-        let node = format!("big-{number}");
-        let input = Input::Provided { node, request, ok };
+    fn provider_reply(
+        &mut self,
+        number: u64,
+        request: PoolScript,
+        result: Result<ProviderReply, ProviderError>,
+    ) {
+        let run = (format!("big-{number}"), request);
+        let mut calls = self.cluster.provider_calls.iter();
+        let id = calls
+            .rfind(|call| script_runs(call).contains(&run))
+            .unwrap()
+            .id;
+        let input = Input::ProviderAnswer { id, result };
         self.cluster.send_to_leader(input);
         self.cluster.run(TICK_MS);
     }
 
     /// Returns the provider requests since the last call.
-    fn take_requests(&mut self) -> Vec<(String, ProviderRequest)> {
-        std::mem::take(&mut self.cluster.provider_requests)
+    fn take_requests(&mut self) -> Vec<(String, PoolScript)> {
+        let calls = &self.cluster.provider_calls[self.taken_calls..];
+        self.taken_calls += calls.len();
+        calls.iter().flat_map(script_runs).collect()
     }
 
     /// Asserts that exactly these nodes were requested, and lets them join.
@@ -118,7 +163,7 @@ impl PoolFixture {
         let numbers: Vec<u64> = numbers.collect();
         assert_eq!(self.take_requests(), launch(&numbers));
         for number in numbers {
-            self.provider_succeeds(number, Bring);
+            self.provider_succeeds(number, Up);
             self.join(number);
         }
         self.advance(1_000);
@@ -137,13 +182,13 @@ impl PoolFixture {
     }
 }
 
-fn launch(numbers: &[u64]) -> Vec<(String, ProviderRequest)> {
+fn launch(numbers: &[u64]) -> Vec<(String, PoolScript)> {
     let names = numbers.iter().map(|number| format!("big-{number}"));
-    names.map(|name| (name, Bring)).collect()
+    names.map(|name| (name, Up)).collect()
 }
 
-fn terminate(number: u64) -> Vec<(String, ProviderRequest)> {
-    vec![(format!("big-{number}"), TakeAway)]
+fn terminate(number: u64) -> Vec<(String, PoolScript)> {
+    vec![(format!("big-{number}"), Down)]
 }
 
 #[test]
@@ -155,8 +200,8 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
     let job = fixture.cluster.submit(gang(4));
     fixture.advance(3_000);
     assert_eq!(fixture.take_requests(), launch(&[0, 1]));
-    fixture.provider_succeeds(0, Bring);
-    fixture.provider_succeeds(1, Bring);
+    fixture.provider_succeeds(0, Up);
+    fixture.provider_succeeds(1, Up);
     fixture.advance(5_000);
     assert_eq!(fixture.take_requests(), [], "the nodes are booting");
     fixture.join(0);
@@ -182,8 +227,8 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
         fixture.first_node_drain_reason().as_deref(),
         Some(NodeDrain::SCALE_DOWN)
     );
-    fixture.provider_succeeds(0, TakeAway);
-    fixture.provider_succeeds(1, TakeAway);
+    fixture.provider_succeeds(0, Down);
+    fixture.provider_succeeds(1, Down);
     fixture.live_sessions.clear();
     fixture.advance(6_000);
     assert_eq!(fixture.take_requests(), []);
@@ -197,7 +242,7 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
         fixture.first_node_drain_reason().as_deref(),
         Some(NodeDrain::SCALE_DOWN)
     );
-    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(0, Up);
     fixture.join(0);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), []);
@@ -225,7 +270,7 @@ fn unlabelled_node_joins_pool_by_its_name() {
     let mut fixture = PoolFixture::start(1, 1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(0, Up);
     fixture.join_as(node("big-0"));
     fixture.advance(LEADER_GRACE_MS);
     assert_eq!(fixture.take_requests(), [], "the minimum is met");
@@ -296,7 +341,7 @@ fn terminating_node_cannot_be_undrained_and_counts_until_gone() {
     );
     let error = fixture.cluster.expect_error(undrain("big-3"));
     assert_eq!(error.reason, "NODE_LEAVING");
-    fixture.provider_succeeds(3, TakeAway);
+    fixture.provider_succeeds(3, Down);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[3]));
 }
@@ -338,7 +383,7 @@ fn instance_that_never_boots_is_launched_once_and_terminated_by_later_leaders() 
     let mut fixture = PoolFixture::start(3, 1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(0, Up);
     fixture.advance(1_000);
     fixture.cluster.change_leader();
     fixture.advance(BOOT_TIMEOUT_MS + 2_000);
@@ -379,7 +424,7 @@ fn node_lost_after_scale_down_drain_is_still_terminated() {
     assert_eq!(fixture.take_requests(), []);
     fixture.advance(LEADER_GRACE_MS + 1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
-    fixture.provider_succeeds(0, TakeAway);
+    fixture.provider_succeeds(0, Down);
     fixture.advance(1_000);
     assert!(fixture.cluster.state().operations.instances.is_empty());
 }
@@ -417,14 +462,14 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
     let mut fixture = PoolFixture::start(1, 1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_fails(0, Bring);
+    fixture.provider_fails(0, Up);
     fixture.advance(1_000);
     assert_eq!(
         fixture.take_requests(),
         terminate(0),
         "a failed launch may leave an instance behind"
     );
-    fixture.provider_fails(0, TakeAway);
+    fixture.provider_fails(0, Down);
     fixture.advance(25_000);
     assert_eq!(fixture.take_requests(), [], "the backoff is 30 s");
     fixture.advance(7_000);
@@ -433,18 +478,18 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
     assert_eq!(requests, both.into_iter().collect());
 
     // A second launch fails.
-    fixture.provider_succeeds(0, TakeAway);
-    fixture.provider_fails(1, Bring);
+    fixture.provider_succeeds(0, Down);
+    fixture.provider_fails(1, Up);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), terminate(1));
-    fixture.provider_succeeds(1, TakeAway);
+    fixture.provider_succeeds(1, Down);
     fixture.advance(55_000);
     assert_eq!(fixture.take_requests(), [], "the backoff has doubled");
     fixture.advance(7_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
 
     // The third launch succeeds, but its node does not register in time.
-    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(0, Up);
     fixture.advance(BOOT_TIMEOUT_MS + 1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
 
@@ -461,7 +506,7 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
 fn permanently_lost_node_is_replaced() {
     let mut fixture = PoolFixture::start(1, 1);
     fixture.advance(1_000);
-    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(0, Up);
     fixture.join(0);
     fixture.advance(2_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
@@ -475,7 +520,7 @@ fn permanently_lost_node_is_replaced() {
         launch(&[1]),
         "no termination while all nodes are lost: the network may be down"
     );
-    fixture.provider_succeeds(1, Bring);
+    fixture.provider_succeeds(1, Up);
     fixture.join(1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
@@ -489,5 +534,24 @@ fn lost_node_drained_by_operator_is_not_terminated() {
     fixture.cluster.call(drain_request("big-0", "a new fan"));
     fixture.lose_node(0);
     fixture.advance(BOOT_TIMEOUT_MS + 10_000);
+    assert_eq!(fixture.take_requests(), []);
+}
+
+#[test]
+fn pool_works_before_an_upgrade_which_then_records_its_nodes() {
+    let mut fixture = PoolFixture::with_old_masters(3, (1..=3).map(MasterId).collect(), 2);
+    fixture.advance(1_000);
+    fixture.provision(0..2);
+    fixture.lose_node(1);
+    fixture.advance(BOOT_TIMEOUT_MS + 10_000);
+    assert!(fixture.take_requests().contains(&terminate(1)[0]));
+    fixture.provider_succeeds(1, Down);
+    fixture.advance(1_000);
+    assert!(fixture.cluster.state().operations.instances.is_empty());
+
+    fixture.cluster.old_masters.clear();
+    fixture.advance(15_000);
+    let instances = &fixture.cluster.state().operations.instances;
+    assert_eq!(Vec::from_iter(instances.keys()), ["big-0", "big-2"]);
     assert_eq!(fixture.take_requests(), []);
 }

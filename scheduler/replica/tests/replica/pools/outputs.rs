@@ -22,7 +22,7 @@ fn released(pooled: NodeSpec, permanent: &[NodeSpec]) -> PoolFixture {
     let job = fixture.cluster.submit(gang(2));
     fixture.advance(2_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(0, Up);
     fixture.join_as(pooled);
     let store = CheckpointCopyStore {
         address: "big-0:7601".to_owned(),

@@ -171,6 +171,17 @@ enum NodeFaultVerdict {
     GiveUp { times: u32 },
 }
 
+/// Any loss of a spot node counts, since the attempt may end before a listing shows the reclaim.
+fn is_reclaim(state: &State, end: &AttemptEnd) -> bool {
+    let AttemptEnd::NodeLost { node } = end else {
+        return false;
+    };
+    state
+        .nodes
+        .get(node)
+        .is_some_and(|node| node.spec.admission.spot)
+}
+
 /// Counts an end that a node caused, and decides whether the job gets another attempt.
 fn count_node_fault(
     job: &mut Job,
@@ -307,9 +318,9 @@ impl Transition<'_> {
         let now = self.now();
         let reason = self.end_reason(id, end);
         let version = self.state.cluster_version;
-        let restarts_at_once = version >= IMMEDIATE_RESTART_SINCE;
         self.on_replica_stopped(id, end, &reason);
         let durable_count = self.state.durable_checkpoints(id).len();
+        let is_reclaim = is_reclaim(self.state, end);
         let job = self.state.job_mut(id)?;
         let restart = job.spec.restart.clone();
         let retry = |pause_ms: u64, reason: String| NextAction::Queue {
@@ -323,9 +334,7 @@ impl Transition<'_> {
             return Some(NextAction::Finish(end.outcome(), reason));
         }
         Some(match end {
-            AttemptEnd::TimedOut if resumes_after_limit(job) => {
-                retry(0, format!("{reason}; it goes on"))
-            }
+            AttemptEnd::TimedOut if resumes_after_limit(job) => retry(0, reason + "; it goes on"),
             AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut => {
                 NextAction::Finish(end.outcome(), reason)
             }
@@ -347,8 +356,8 @@ impl Transition<'_> {
             AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
                 if job.restarts < restart.max_restarts =>
             {
-                let pause_ms =
-                    restart_backoff_ms(job.restarts, restart.backoff_ms, restarts_at_once);
+                let at_once = version >= IMMEDIATE_RESTART_SINCE;
+                let pause_ms = restart_backoff_ms(job.restarts, restart.backoff_ms, at_once);
                 job.restarts += 1;
                 retry(pause_ms, reason)
             }
@@ -359,6 +368,7 @@ impl Transition<'_> {
                 };
                 NextAction::Finish(end.outcome(), format!("{reason}{budget}"))
             }
+            _ if is_reclaim => retry(0, reason),
             AttemptEnd::NotStarted { .. }
             | AttemptEnd::NodeLost { .. }
             | AttemptEnd::GpuFault { .. } => {

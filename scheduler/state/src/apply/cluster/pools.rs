@@ -123,7 +123,7 @@ impl Transition<'_> {
         let size = self.state.instances_of(pool).count() + instances.len();
         if status.is_removed
             || status.pause.is_some()
-            || size > status.spec.max_nodes as usize
+            || (size > status.spec.max_nodes as usize && !status.spec.has_up_down_scripts())
             || instances
                 .iter()
                 .any(|(name, new)| new.pool != pool || existing.contains_key(name))

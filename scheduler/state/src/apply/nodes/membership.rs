@@ -38,11 +38,30 @@ impl Transition<'_> {
             return Err(Rejection::BadNode(errors));
         }
         match self.state.node_ids.get(&spec.name).copied() {
-            Some(id) => self.reregister_node(id, spec, incarnation),
+            Some(id) => {
+                self.forget_previous_machine(id);
+                self.reregister_node(id, spec, incarnation);
+            }
             None => self.add_node(spec, incarnation)?,
         }
         self.drain_if_terminating(&spec.name);
         Ok(())
+    }
+
+    /// A pool's new instance inherits neither the drain nor the health of the last one with its name.
+    fn forget_previous_machine(&mut self, id: NodeId) {
+        let state = &mut *self.state;
+        let is_new_machine = state.nodes.get(&id).is_some_and(|node| {
+            node.instance_ended && state.operations.instances.contains_key(node.name())
+        });
+        if !is_new_machine {
+            return;
+        }
+        state.health.remove(&id);
+        state.reboots.remove(&id);
+        state.datasets.remove(&id);
+        state.refresh_health(id);
+        self.change_drain(id, None);
     }
 
     fn is_terminating(&self, name: &str) -> bool {
@@ -97,6 +116,7 @@ impl Transition<'_> {
         let changed = existing.registered_spec() != spec;
         let lost_ms = existing.since_ms;
         let was_fenced = existing.fenced;
+        let was_terminated = existing.instance_ended;
         if !was_lost && !restarted && !changed {
             return;
         }
@@ -114,7 +134,9 @@ impl Transition<'_> {
             }
         }
         if was_lost {
-            self.record_node_return(id, lost_ms, was_fenced, !restarted);
+            if !was_terminated {
+                self.record_node_return(id, lost_ms, was_fenced, !restarted);
+            }
             self.begin_uptime(id);
             self.node_event(NodeEvent::Returned.name(), id, "is back");
             self.refresh_all_store_needs();
