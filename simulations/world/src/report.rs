@@ -111,7 +111,7 @@ pub enum CloudCase {
     TemplateChanged,
     PoolRemoved,
     PoolPaused,
-    /// The spending limit stopped launches. Counted once per run.
+    /// Running nodes were about to use up the spending limit. Counted once per run.
     LimitReached,
 }
 

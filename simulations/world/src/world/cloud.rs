@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_planner::Plan;
-use berth_planner::policy::{ClusterSnapshot, LaunchRequest, PoolWait};
+use berth_planner::policy::{ClusterSnapshot, LaunchRequest};
 use berth_replica::ProviderConfig;
 use berth_state::query::site_config;
 use berth_types::pool::{
@@ -37,11 +37,13 @@ const INSTANCE_TYPES: [(&str, u32); 2] = [("small", 1), ("large", 2)];
 /// On demand, a GPU costs a millionth per millisecond.
 const GPU_PRICE_MICROS: u64 = 3_600_000;
 const SPOT_DISCOUNT: u64 = 3;
-const LIMIT_MICROS: RangeInclusive<u64> = 400_000..=900_000;
+/// How long a limit pays for the nodes that are to use it up. A leader launches nothing for under ten minutes.
+const LIMIT_LASTS_MS: RangeInclusive<u64> = 620_000..=750_000;
+/// A little more than the time before the limit at which a leader gives nodes back.
+const NEAR_LIMIT_MS: u64 = 310_000;
 const POOL_JOBS: usize = 3;
 /// The operator removes the spending limit once a healed cluster's pool has been empty for this long.
 const LIFT_LIMIT_AFTER_MS: u64 = 20_000;
-const ROUND_EVERY_MS: u64 = 5_000;
 
 /// A change to the next plan, such as a policy server could make.
 #[derive(Clone, Copy)]
@@ -147,7 +149,7 @@ impl ChaosSim<'_> {
             for _ in 0..POOL_JOBS {
                 self.add_pool_job();
             }
-            if self.cloud.rng.chance(250) {
+            if self.cloud.rng.chance(150) {
                 self.add_spending_limit(&mut spec);
             }
         }
@@ -176,19 +178,20 @@ impl ChaosSim<'_> {
         self.workload.jobs.push(job);
     }
 
-    /// Adds a limit, and idle nodes or a long job that use it up.
+    /// Adds a limit, and an idle node or a long job that uses it up.
     fn add_spending_limit(&mut self, spec: &mut PoolSpec) {
-        let amount_micros = self.cloud.rng.in_range(LIMIT_MICROS);
+        let mut amount_micros = self.cloud.rng.in_range(LIMIT_LASTS_MS);
+        if self.cloud.rng.chance(500) {
+            spec.min_nodes = 1;
+        } else if let Some(job) = self.workload.jobs.last_mut() {
+            job.behaviour.run_ms = 400_000;
+            Arc::make_mut(&mut job.spec).spot = false;
+            amount_micros *= job.spec.min_milligpu() / u64::from(MILLI);
+        }
         spec.spending_limit = Some(SpendingLimit {
             amount_micros,
             period: CalendarPeriod::Total,
         });
-        if self.cloud.rng.chance(500) {
-            spec.min_nodes = 2;
-        } else if let Some(job) = self.workload.jobs.last_mut() {
-            job.behaviour.run_ms = 200_000;
-            Arc::make_mut(&mut job.spec).spot = false;
-        }
     }
 
     fn count_case(&mut self, case: CloudCase) {
@@ -238,9 +241,6 @@ impl ChaosSim<'_> {
         let Some(pool) = view.pools.first() else {
             return;
         };
-        if pool.obstacle == Some(PoolWait::SpendingLimit) {
-            self.cloud.counts.insert(CloudCase::LimitReached, 1);
-        }
         let change = if self.healing.is_none() {
             self.cloud.plan_change.take()
         } else if self.options.pool == PoolScenario::Autoscaled {
@@ -248,8 +248,6 @@ impl ChaosSim<'_> {
         } else {
             Some(PlanChange::ReleaseAll)
         };
-        let wake_ms = view.now_ms + ROUND_EVERY_MS;
-        plan.wake_ms = Some(plan.wake_ms.map_or(wake_ms, |ms| ms.min(wake_ms)));
         match change {
             None => {}
             Some(PlanChange::ReleaseAll) => set_target(plan, pool.min_nodes),
@@ -313,6 +311,11 @@ impl ChaosSim<'_> {
             self.checkers.spending.on_disturbance(now);
         }
         self.cloud.elections = self.counts.elections;
+        let pool = self.latest.state.pool(POOL_NAME);
+        if pool.is_some_and(|pool| pool.remaining_micros(EPOCH_MS + now + NEAR_LIMIT_MS) == Some(0))
+        {
+            self.cloud.counts.insert(CloudCase::LimitReached, 1);
+        }
         let verdict = self
             .checkers
             .spending
