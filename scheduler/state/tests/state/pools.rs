@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use berth_fixtures::{HOUR_MS, TestCluster};
-use berth_state::Command;
 use berth_state::apply::{CommandResult, Rejection};
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::operations::OperationStep;
 use berth_state::pools::{PoolStatus, PoolUpdate, launch_id};
+use berth_state::{CheckpointCopyUpdate, Command};
 use berth_types::CalendarPeriod::{Day, Total};
 use berth_types::pool::{
     CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance, PoolSpec,
@@ -291,4 +291,23 @@ fn only_jobs_that_allow_it_start_on_a_spot_node() {
         cluster.commit(make::start(1, &[0]));
         assert_eq!(cluster.state.job(job).unwrap().attempt.is_some(), spot);
     }
+}
+
+#[test]
+fn new_instance_holds_none_of_the_checkpoints_of_the_last() {
+    let mut cluster = launching();
+    cluster.add_node(make::node("p-0", 2));
+    let job = cluster.submit(make::job("train", 1)).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    cluster.report_checkpoint(job);
+    let key = cluster.state.jobs[&job].checkpoints[0].key(job);
+    let node = cluster.state.node_named("p-0").unwrap().id;
+    let note = CheckpointCopyUpdate::Written(key);
+    cluster.commit_ok(Command::RecordCopy { node, note });
+
+    cluster.commit_ok(end("a"));
+    cluster.commit_ok(launch("b", &["p-0"]));
+    assert!(cluster.state.checkpoint_copies.contains_key(&key));
+    cluster.add_node(make::node("p-0", 2));
+    assert!(!cluster.state.checkpoint_copies.contains_key(&key));
 }

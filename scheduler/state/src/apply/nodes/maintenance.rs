@@ -140,6 +140,15 @@ impl Transition<'_> {
         }
     }
 
+    pub(super) fn forget_checkpoints_on(&mut self, id: NodeId) -> Result<(), Rejection> {
+        let copies = self.state.checkpoint_copies.iter();
+        let held = copies.filter(|(_, copies)| copies.holders().any(|holder| holder == id));
+        for key in held.map(|(key, _)| *key).collect::<Vec<CheckpointKey>>() {
+            self.record_checkpoint_copy(id, &CheckpointCopyUpdate::Lost(key))?;
+        }
+        Ok(())
+    }
+
     fn remove_node(&mut self, id: NodeId) -> Result<(), Rejection> {
         let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
         let spec = Arc::clone(&node.spec);
@@ -150,11 +159,7 @@ impl Transition<'_> {
             return Err(Rejection::NodeHoldsTasks(spec.name.clone()));
         }
 
-        let copies = self.state.checkpoint_copies.iter();
-        let held = copies.filter(|(_, copies)| copies.holders().any(|holder| holder == id));
-        for key in held.map(|(key, _)| *key).collect::<Vec<CheckpointKey>>() {
-            self.record_checkpoint_copy(id, &CheckpointCopyUpdate::Lost(key))?;
-        }
+        self.forget_checkpoints_on(id)?;
         self.node_event("node.removed", id, "is removed");
 
         let state = &mut *self.state;

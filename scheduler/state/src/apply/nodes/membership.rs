@@ -39,7 +39,7 @@ impl Transition<'_> {
         }
         match self.state.node_ids.get(&spec.name).copied() {
             Some(id) => {
-                self.forget_previous_machine(id);
+                self.forget_previous_machine(id)?;
                 self.reregister_node(id, spec, incarnation);
             }
             None => self.add_node(spec, incarnation)?,
@@ -48,20 +48,26 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// A pool's new instance inherits neither the drain nor the health of the last one with its name.
-    fn forget_previous_machine(&mut self, id: NodeId) {
-        let state = &mut *self.state;
-        let is_new_machine = state.nodes.get(&id).is_some_and(|node| {
-            node.instance_ended && state.operations.instances.contains_key(node.name())
-        });
-        if !is_new_machine {
-            return;
+    /// A pool's new instance does not inherit the drain, health or checkpoints of the last one with its name.
+    fn forget_previous_machine(&mut self, id: NodeId) -> Result<(), Rejection> {
+        let ended = self.state.nodes.get(&id).filter(|node| node.instance_ended);
+        let Some(instance) =
+            ended.and_then(|node| self.state.operations.instances.get(node.name()))
+        else {
+            return Ok(());
+        };
+        // An up script may switch on the same machine, with its disk.
+        let pool = self.state.pool(&instance.pool);
+        if pool.is_some_and(|pool| !pool.spec.has_up_down_scripts()) {
+            self.forget_checkpoints_on(id)?;
         }
+        let state = &mut *self.state;
         state.health.remove(&id);
         state.reboots.remove(&id);
         state.datasets.remove(&id);
         state.refresh_health(id);
         self.change_drain(id, None);
+        Ok(())
     }
 
     fn is_terminating(&self, name: &str) -> bool {
