@@ -265,8 +265,27 @@ fn under_replicated<'a>(
         }
     } else if !state.checkpoint_copies.contains_key(&key) {
         return None;
+    } else if ties_up_rented_node(state, key) {
+        present = 0;
     }
     (present < desired_copies(job) && !record.is_durable()).then_some((record, key))
+}
+
+/// True if only rented nodes have a checkpoint, and at most one of them stays in service. A pool cannot release the
+/// last holder, which would cost money and take a slot that the job itself may wait for.
+fn ties_up_rented_node(state: &State, key: CheckpointKey) -> bool {
+    let Some(copies) = state.checkpoint_copies.get(&key) else {
+        return false;
+    };
+    let holders = copies.holders().filter_map(|id| state.nodes.get(&id));
+    let mut staying = 0;
+    for node in holders.filter(|node| !node.lost) {
+        if node.spec.cloud.is_none() {
+            return false;
+        }
+        staying += usize::from(node.drain.is_none());
+    }
+    staying < 2
 }
 
 /// Whether no job needs the checkpoint. Copies that a restored master does not know about are kept.
@@ -292,4 +311,53 @@ fn is_registered(state: &State, key: &CheckpointKey) -> bool {
     state
         .job(key.job)
         .is_some_and(|job| job.checkpoints.iter().any(is_match))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use berth_state::{CheckpointCopies, Node};
+    use berth_types::pool::CloudFacts;
+    use berth_types::{Epoch, NodeDrain, NodeSpec};
+
+    use super::*;
+
+    #[test]
+    fn checkpoint_is_copied_off_its_last_rented_holder() {
+        let rented = |id| {
+            let mut spec = NodeSpec::default();
+            spec.set_cloud(Some(CloudFacts::default()));
+            Node::new(NodeId(id), Arc::new(spec), 1, 0)
+        };
+        let needs_copy = |origin: Node, copy: Node| {
+            let key = CheckpointKey {
+                job: JobId(1),
+                epoch: Epoch(1),
+                step: 1,
+            };
+            let copies = CheckpointCopies {
+                origin: Some(origin.id),
+                nodes: [copy.id].into_iter().collect(),
+            };
+            let mut state = State::new();
+            state.checkpoint_copies.insert(key, copies);
+            for node in [origin, copy] {
+                state.nodes.insert(node.id, Arc::new(node));
+            }
+            ties_up_rented_node(&state, key)
+        };
+        let mut reclaimed = rented(1);
+        reclaimed.lost = true;
+        let mut released = rented(2);
+        released.drain = Some(NodeDrain {
+            reason: NodeDrain::SCALE_DOWN.to_owned(),
+            evict: false,
+        });
+        let owned = Node::new(NodeId(2), Arc::default(), 1, 0);
+        assert!(!needs_copy(rented(1), rented(2)));
+        assert!(needs_copy(rented(1), released));
+        assert!(needs_copy(reclaimed.clone(), rented(2)));
+        assert!(!needs_copy(reclaimed, owned));
+    }
 }
