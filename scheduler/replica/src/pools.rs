@@ -230,6 +230,13 @@ impl ManagedPool {
         cx.proposals.push(update_command(&self.name, update), None);
     }
 
+    /// A new leader learns of stopped instances and orphans only from a listing.
+    fn is_known_empty(&self, config: &ReplicaConfig) -> bool {
+        let awaits_listing = self.listings.unclaimed.is_none()
+            && config.providers.contains_key(&self.status.spec.provider);
+        self.instances.is_empty() && !self.listings.has_orphans() && !awaits_listing
+    }
+
     fn reconcile(&mut self, cx: &mut PoolContext<'_>) {
         if !self.uses_log && cx.state.cluster_version >= RELEASE_0_5 {
             self.propose(cx, PoolUpdate::Configure(Arc::clone(&self.status.spec)));
@@ -245,7 +252,7 @@ impl ManagedPool {
         self.grow(cx);
         self.call_launches(cx);
         self.poll_provider(cx);
-        if self.status.is_removed && self.instances.is_empty() && !self.listings.has_orphans() {
+        if self.status.is_removed && self.is_known_empty(cx.config) {
             self.propose(cx, PoolUpdate::Forget);
         }
     }

@@ -453,3 +453,19 @@ fn config_apply_refuses_unknown_providers_and_names_in_use() {
     assert!(refusal(&mut cluster, spec(0)).contains("node big-7"));
     assert!(refusal(&mut PoolFixture::start(1, 0).cluster, spec(0)).contains("[[pools]]"));
 }
+
+#[test]
+fn removed_pool_is_listed_before_it_is_forgotten() {
+    let mut cloud = CloudFixture::start(spec(0));
+    cloud.instances.push(ProviderInstance {
+        id: "left".into(),
+        launch_key: "earlier".into(),
+        index: 0,
+        state: InstanceState::Stopped,
+    });
+    cloud.cluster.expect_done(configure(None));
+    cloud.cluster.run(2_000);
+    cloud.advance(LISTING_MS);
+    assert_eq!(cloud.instances[0].state, InstanceState::Terminated);
+    assert!(cloud.cluster.state().pool("big").is_none());
+}
