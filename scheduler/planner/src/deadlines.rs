@@ -1,10 +1,11 @@
 //! The deadline mask, which holds whatever the policy proposes. `docs/design/spot.md` describes it for users.
 //!
-//! A job is *urgent* once its [`slack`] is used up. It then starts on no spot node, goes first on rented on-demand
-//! nodes, and gets more of them launched ([`claims`]). If it runs on spot, it works there until they are ready.
-//! Anybody can state a deadline, so it lifts no limit, and gives no precedence on owned nodes.
+//! A job is *urgent* once its [`slack`] is used up. It then starts on no spot node, and gets on-demand nodes
+//! launched ([`claims`]). If it runs on spot, it works there until they are ready.
+//! Anybody can state a deadline, so it lifts no limit or quota, and gives little [`precedence`].
 
 mod claims;
+mod precedence;
 pub(crate) mod slack;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use berth_state::command::{Eviction, PlanBundle};
 use berth_state::teams::ResourceTotals;
 use berth_state::{Job, JobKind, State};
-use berth_types::{AttemptEnd, AttemptPhase, JobId, NodeSpec, TaskPlacement};
+use berth_types::{AttemptEnd, AttemptPhase, JobId, JobSpec, NodeId, NodeSpec, TaskPlacement};
 
 use crate::guarantees::preemption::needs_checkpoint;
 use crate::node_reservations::reservation_or_suspension_wait;
@@ -20,6 +21,7 @@ use crate::policy::{ClusterSnapshot, Proposal};
 use crate::round::{SchedulingRound, StartRequest};
 use crate::{can_restart_losslessly, live_placements, may_resize, required_size};
 use claims::{ClaimOutcome, ClaimSearch, NodeClaims};
+use precedence::{NodePrecedence, launched_for};
 use slack::{
     MAX_RESTORE_MS, REACTION_MS, deadline_slack_ms, is_near_deadline, launch_lead_ms, start_by_ms,
 };
@@ -55,12 +57,23 @@ impl RentalFilter {
 pub(crate) struct DeadlineMask {
     pub(crate) filters: BTreeMap<JobId, RentalFilter>,
     pub(crate) claims: NodeClaims,
+    /// The nodes that are excluded while an urgent job is placed before its turn.
+    pub(crate) contested: Vec<NodeId>,
 }
 
-/// True if not even a higher priority or a quota may take a job's rented nodes.
-pub(crate) fn keeps_rented_nodes(view: &ClusterSnapshot, job: &Job) -> bool {
-    is_near_deadline(view, job)
-        && RentalFilter::OnlyOnDemand.accepts_all(&view.state, &live_placements(job))
+/// True if `rival` may not take a job's rented nodes, whatever its priority.
+pub(crate) fn keeps_rented_nodes(view: &ClusterSnapshot, job: &Job, rival: &Job) -> bool {
+    if !is_near_deadline(view, job) {
+        return false;
+    }
+    let state = &view.state;
+    let tasks = live_placements(job);
+    let mut names = tasks
+        .iter()
+        .filter_map(|task| state.name_of_node(task.node));
+    RentalFilter::OnlyOnDemand.accepts_all(state, &tasks)
+        && (rival.spec.user == job.spec.user
+            || names.all(|name| launched_for(state, name) == Some(job.id)))
 }
 
 impl<'a> SchedulingRound<'a> {
@@ -131,11 +144,22 @@ impl<'a> SchedulingRound<'a> {
 
     /// Starts each job on on-demand nodes, or else claims some for it.
     fn serve_urgent(&mut self, urgent: &[&'a Job]) {
-        let mut search = ClaimSearch::new(self.view);
+        let view = self.view;
+        let precedence = NodePrecedence::new(view, urgent, &self.waiting_requests());
+        let mut search = ClaimSearch::new(view, &precedence);
+        let mut contested_by_user = BTreeMap::new();
+        let mut claimed_counts: BTreeMap<(&str, &str), u64> = BTreeMap::new();
         let mut charged = Vec::new();
         for &job in urgent {
             self.set_filter(job.id, RentalFilter::NoSpot);
-            if !self.waits_only_for_nodes(job) {
+            let user = job.spec.user.as_str();
+            let claimed = claimed_counts
+                .entry((view.state.queue_name(&job.spec), user))
+                .or_default();
+            let lacks_slot = job.is_pending()
+                && *claimed > 0
+                && *claimed >= self.queues.free_job_slots(&job.spec);
+            if lacks_slot || !self.waits_only_for_nodes(job) {
                 continue;
             }
             if self.is_budget_exhausted() {
@@ -143,7 +167,10 @@ impl<'a> SchedulingRound<'a> {
                 continue;
             }
             let sizes = urgent_sizes(self.view, job);
-            if self.start_on_demand(job, &sizes) {
+            let contested = contested_by_user
+                .entry(user)
+                .or_insert_with(|| precedence.contested_nodes(job));
+            if self.start_on_demand(job, &sizes, contested) {
                 let starts = self.plan.bundles.last().map(|bundle| &bundle.starts);
                 for start in starts.into_iter().flatten() {
                     search.mark_taken(&start.placements);
@@ -156,6 +183,7 @@ impl<'a> SchedulingRound<'a> {
                 ClaimOutcome::Claimed(tasks) if job.is_pending() => {
                     self.queues.allocate(&job.spec, &tasks);
                     self.charge_team_minimum(job, /* is_charged */ true);
+                    *claimed += 1;
                     charged.push((job, tasks));
                 }
                 ClaimOutcome::MustVacate if self.evictable(job.id).is_some() => {
@@ -169,6 +197,22 @@ impl<'a> SchedulingRound<'a> {
             self.queues.release(&job.spec, &tasks);
             self.charge_team_minimum(job, false);
         }
+    }
+
+    /// The requests of the eligible jobs that their queue's and user's limits would let start.
+    fn waiting_requests(&self) -> Vec<&'a JobSpec> {
+        let mut specs = Vec::new();
+        for (_, pending) in self.index.pending(&self.view.state).team_queues() {
+            for (request, _) in pending.groups() {
+                let spec: &JobSpec = request.spec();
+                if spec.min_milligpu() <= self.queues.headroom(spec)
+                    && self.queues.free_job_slots(spec) > 0
+                {
+                    specs.push(spec);
+                }
+            }
+        }
+        specs
     }
 
     fn charge_team_minimum(&mut self, job: &Job, is_charged: bool) {
@@ -202,7 +246,7 @@ impl<'a> SchedulingRound<'a> {
     }
 
     /// Starts a job on rented on-demand nodes that are free now, or moves it there.
-    fn start_on_demand(&mut self, job: &'a Job, sizes: &[u32]) -> bool {
+    fn start_on_demand(&mut self, job: &'a Job, sizes: &[u32], contested: &[NodeId]) -> bool {
         let evicted = self.evictable(job.id);
         if evicted.is_none() && self.check_startable(job).is_none() {
             return false;
@@ -213,8 +257,12 @@ impl<'a> SchedulingRound<'a> {
             ..StartRequest::any_size(job.id)
         };
         self.set_filter(job.id, RentalFilter::OnlyOnDemand);
+        self.deadlines.contested = contested.to_vec();
+        self.replace_exclusions(0, Vec::new());
         let result = self.try_bundle(evicted.as_slice(), &[(job, request)], &[], URGENT_REASON);
         self.set_filter(job.id, RentalFilter::NoSpot);
+        self.deadlines.contested.clear();
+        self.replace_exclusions(0, Vec::new());
         result.is_ok()
     }
 

@@ -8,7 +8,7 @@
 //! | backfill delays no higher priority, and an overdue job only within its window | [`holds`] |
 //! | a job that later submissions overtake becomes overdue | [`fifo_start`] |
 //! | under sustained overload, users get equal shares | [`overload`] |
-//! | a job whose deadline is close gets on-demand nodes, and keeps them | [`deadlines`](crate::deadlines) |
+//! | a job whose deadline is close gets on-demand nodes | [`deadlines`](crate::deadlines) |
 //! | priority, then overdue jobs, then fair share, then the policy | [`team_queue`](crate::queues::team_queue) |
 
 pub(crate) mod fifo_start;

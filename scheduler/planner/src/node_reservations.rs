@@ -156,6 +156,7 @@ impl<'a> SchedulingRound<'a> {
         indexes.extend(held.filter_map(|node| self.capacity.node_index(node)));
         let claims = &self.deadlines.claims;
         let claimed = claims.held.iter().chain(claims.surplus.values().flatten());
+        let claimed = claimed.chain(&self.deadlines.contested);
         indexes.extend(claimed.filter_map(|node| self.capacity.node_index(*node)));
         self.capacity.set_excluded(indexes);
         self.exclusions = (bits, holds);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use berth_state::{Job, Node};
 use berth_types::{JobId, NodeId, TaskPlacement};
 
+use super::precedence::NodePrecedence;
 use crate::capacity::free::CapacityMode;
 use crate::policy::{ClusterSnapshot, LaunchRequest, NodePool, PoolOffering};
 use crate::{BackfillMask, ClusterCapacity, ShapeTable, excluding_reservations, place};
@@ -38,6 +39,7 @@ pub(super) enum ClaimOutcome {
 
 pub(super) struct ClaimSearch<'a> {
     view: &'a ClusterSnapshot,
+    precedence: &'a NodePrecedence<'a>,
     /// Built on first use.
     supplies: Vec<OfferingSupply<'a>>,
     /// Nodes that were idle until this round started a job there.
@@ -51,6 +53,10 @@ struct OfferingSupply<'a> {
     capacity: ClusterCapacity,
     /// The nodes that nobody has asked for yet, sorted.
     unlaunched: Vec<NodeId>,
+    /// The idle nodes, and the booting ones whose launch is in the log.
+    recorded: Vec<Arc<Node>>,
+    /// The user for whom this round launches each new node.
+    launch_users: BTreeMap<NodeId, String>,
 }
 
 struct ClaimOption {
@@ -64,9 +70,10 @@ struct ClaimOption {
 }
 
 impl<'a> ClaimSearch<'a> {
-    pub(super) fn new(view: &'a ClusterSnapshot) -> Self {
+    pub(super) fn new(view: &'a ClusterSnapshot, precedence: &'a NodePrecedence<'a>) -> Self {
         Self {
             view,
+            precedence,
             supplies: Vec::new(),
             taken: Vec::new(),
         }
@@ -100,7 +107,9 @@ impl<'a> ClaimSearch<'a> {
         supply
             .capacity
             .allocate(groups, &option.tasks, BackfillMask::ALL);
-        supply.unlaunched.retain(|id| !nodes.contains(id));
+        for id in supply.unlaunched.extract_if(.., |id| nodes.contains(id)) {
+            supply.launch_users.insert(id, job.spec.user.clone());
+        }
         claims.jobs.insert(job.id);
         claims.awaited.insert(pool.name.clone());
         if option.count > 0 {
@@ -136,6 +145,7 @@ impl<'a> ClaimSearch<'a> {
         }
         let mut options = Vec::new();
         for (index, supply) in self.supplies.iter_mut().enumerate() {
+            supply.close_contested(job, self.precedence);
             supply.capacity.set_closed(&self.taken, true);
             let Some(tasks) = supply.place(view, job, sizes) else {
                 continue;
@@ -181,7 +191,11 @@ impl<'a> ClaimSearch<'a> {
         let mut idle = Vec::new();
         let mut own = 0;
         for node in self.view.state.nodes.values() {
-            if !node.is_schedulable() || !pool.owns(&node.spec) || self.taken.contains(&node.id) {
+            if !node.is_schedulable()
+                || !pool.owns(&node.spec)
+                || self.taken.contains(&node.id)
+                || !self.precedence.goes_first(job, &node.spec)
+            {
                 continue;
             }
             if node.is_idle() && !claims.held.contains(&node.id) && !surplus.contains(&node.id) {
@@ -228,11 +242,28 @@ impl<'a> OfferingSupply<'a> {
             node.is_named = state.node_references.contains_key(node.name());
             nodes.push(Arc::new(node));
         }
+        let recorded = nodes.iter().take(present).filter(|node| {
+            state.nodes.contains_key(&node.id)
+                || state.operations.instances.contains_key(node.name())
+        });
         Self {
             pool,
             offering,
             capacity: ClusterCapacity::from_nodes(nodes.iter(), CapacityMode::Current),
             unlaunched: nodes.iter().skip(present).map(|node| node.id).collect(),
+            recorded: recorded.cloned().collect(),
+            launch_users: BTreeMap::new(),
+        }
+    }
+
+    /// Leaves open only the nodes on which the job will go first.
+    fn close_contested(&mut self, job: &Job, precedence: &NodePrecedence<'_>) {
+        for node in &self.recorded {
+            self.capacity
+                .set_closed(&[node.id], !precedence.goes_first(job, &node.spec));
+        }
+        for (id, user) in &self.launch_users {
+            self.capacity.set_closed(&[*id], *user != job.spec.user);
         }
     }
 

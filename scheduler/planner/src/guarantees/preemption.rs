@@ -80,7 +80,11 @@ impl<'a> PreemptionRules<'a> {
 
         let is_eligible = state.team_queue_of(&victim.spec) == state.team_queue_of(&job.spec)
             && job.spec.priority >= victim.spec.priority;
-        if !is_eligible || !may_preempt(job) || is_protected(self.view, victim) {
+        if !is_eligible
+            || !may_preempt(job)
+            || is_protected(self.view, victim)
+            || keeps_rented_nodes(self.view, victim, job)
+        {
             return None;
         }
         // Priority entitles a job to start, but not to grow or move.
@@ -167,7 +171,6 @@ pub fn may_preempt(job: &Job) -> bool {
 }
 
 /// True until an attempt has run for its queue's minimum run time, and always if its QOS or queue is not preemptible.
-/// A close deadline protects a job on rented on-demand nodes.
 pub(crate) fn is_protected(view: &ClusterSnapshot, job: &Job) -> bool {
     let min_run_ms = view
         .state
@@ -177,7 +180,6 @@ pub(crate) fn is_protected(view: &ClusterSnapshot, job: &Job) -> bool {
         .as_ref()
         .is_none_or(|attempt| view.now_ms.saturating_sub(attempt.started_ms) < min_run_ms)
         || view.state.is_preemptible(&job.spec) == Some(false)
-        || keeps_rented_nodes(view, job)
 }
 
 /// True if a running job can be restarted now without losing work: it can checkpoint on request, or has just done so.

@@ -7,11 +7,14 @@ use berth_planner::policy::{
     BackfillMode, LaunchRequest, NodePool, POOL_LABEL, PolicyAction, PoolOffering, PoolWait,
     Proposal, ProposedBundle,
 };
-use berth_planner::{Plan, deadline_slack_ms, explain_job, live_placements, remaining_work_ms};
+use berth_planner::{
+    Plan, PreemptionRules, deadline_slack_ms, explain_job, live_placements, remaining_work_ms,
+};
 use berth_state::Command;
+use berth_state::operations::OperationStep;
 use berth_types::pool::CapacityType::{self, OnDemand, Spot};
-use berth_types::pool::{CloudFacts, OfferingId};
-use berth_types::{JobId, JobSpec, NodeId, NodeSpec, Rank, TaskPlacement};
+use berth_types::pool::{CloudFacts, InstancePhase, OfferingId, PoolInstance};
+use berth_types::{JobId, JobSpec, NodeId, NodeSpec, QueueChange, Rank, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
@@ -267,6 +270,101 @@ fn urgent_job_gives_back_the_spot_node_that_fills_its_pool() {
     });
     assert_eq!(plan.pools["p"], 0);
     assert!(plan.keep_nodes.is_empty());
+}
+
+/// Records that the first node was launched on demand for a job.
+fn record_launch(cluster: &mut TestCluster, job: JobId) {
+    let record = PoolInstance {
+        pool: "p".into(),
+        phase: InstancePhase::Running,
+        offering: offering("a", OnDemand).id,
+        job: Some(job),
+        ..PoolInstance::default()
+    };
+    let step = OperationStep::SetInstance("p-0".into(), Some(Box::new(record)));
+    cluster.commit_ok(Command::RecordOperation(step));
+}
+
+fn rival_job() -> JobSpec {
+    JobSpec {
+        user: "rival".into(),
+        priority: 5,
+        spot: true,
+        ..lab::job(1, 2_000)
+    }
+}
+
+#[test]
+fn urgent_job_passes_other_users_only_on_its_own_launch() {
+    let mut cluster = cluster(2);
+    add_node(&mut cluster, "a", OnDemand);
+    let rival = cluster.submit(rival_job()).unwrap();
+    let job = cluster.submit(deadline_job(1, 2_000)).unwrap();
+    use_up_slack(&mut cluster, job);
+    let plan = cluster.plan_all();
+    assert_eq!(lab::started_jobs(&plan), [rival]);
+    assert_eq!(plan.launches[0].job, Some(job));
+
+    record_launch(&mut cluster, job);
+    assert_eq!(lab::started_jobs(&cluster.plan_all()), [job]);
+}
+
+#[test]
+fn full_pool_keeps_a_node_that_another_user_waits_for() {
+    let mut cluster = cluster(1);
+    add_node(&mut cluster, "a", Spot);
+    let rival = cluster.submit(rival_job()).unwrap();
+    let job = cluster.submit(deadline_job(1, 2_000)).unwrap();
+    use_up_slack(&mut cluster, job);
+    assert_eq!(lab::started_jobs(&cluster.plan_all()), [rival]);
+}
+
+#[test]
+fn deadline_wards_off_priority_only_on_its_own_launch_and_never_a_quota() {
+    let mut cluster = cluster(1);
+    add_node(&mut cluster, "a", OnDemand);
+    for (queue, quota) in [("default", 0), ("owners", 2_000)] {
+        let change = QueueChange {
+            quota_milligpu: Some(quota),
+            ..QueueChange::default()
+        };
+        cluster.set_queue(queue, change);
+    }
+    let job = cluster.submit(deadline_job(1, 2_000)).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    use_up_slack(&mut cluster, job);
+    let rival = cluster.submit(rival_job()).unwrap();
+    let may_preempt = |cluster: &TestCluster| {
+        let view = cluster.view();
+        let jobs = &view.state.jobs;
+        PreemptionRules::new(&view)
+            .cause(&jobs[&job], &jobs[&rival])
+            .is_some()
+    };
+    assert!(may_preempt(&cluster));
+    record_launch(&mut cluster, job);
+    assert!(!may_preempt(&cluster));
+
+    let owner = JobSpec {
+        queue: "owners".into(),
+        ..rival_job()
+    };
+    cluster.submit(owner).unwrap();
+    assert_eq!(cluster.plan_all().bundles[0].evictions[0].job, job);
+}
+
+#[test]
+fn mask_rents_only_for_as_many_jobs_as_a_user_may_run() {
+    let mut cluster = cluster(4);
+    let change = QueueChange {
+        user_limit_jobs: Some(1),
+        ..QueueChange::default()
+    };
+    cluster.set_queue("default", change);
+    let job = cluster.submit(deadline_job(1, 2_000)).unwrap();
+    cluster.submit(deadline_job(1, 2_000)).unwrap();
+    use_up_slack(&mut cluster, job);
+    assert_eq!(cluster.plan_all().launches.len(), 1);
 }
 
 #[test]

@@ -157,7 +157,7 @@ impl ManagedPool {
                 continue;
             }
             if !request.probe {
-                request.count -= self.reuse(cx, &members, Some(&request.offering), request.count);
+                request.count -= self.reuse(cx, &members, Some(&*request), request.count);
             }
             if request.count == 0
                 || cx.now_ms >= queued.since_ms + MAX_QUEUED_MS
@@ -196,7 +196,7 @@ impl ManagedPool {
         &mut self,
         cx: &mut PoolContext<'_>,
         members: &PoolMembers<'_>,
-        offering: Option<&OfferingId>,
+        request: Option<&LaunchRequest>,
         count: u32,
     ) -> u32 {
         let mut reused = 0;
@@ -204,11 +204,12 @@ impl ManagedPool {
             if reused < count
                 && self.is_reusable(node)
                 && let Some(instance) = self.watch(node.name())
-                && offering.map_or(!node.spec.admission.spot, |id| {
-                    *id == instance.record.offering
+                && request.map_or(!node.spec.admission.spot, |request| {
+                    request.offering == instance.record.offering
                 })
             {
                 instance.set_phase(InstancePhase::Running, cx.now_ms);
+                instance.edit().job = request.and_then(|request| request.job);
                 instance.set_drain(cx, node.id, None);
                 reused += 1;
             }
