@@ -211,7 +211,9 @@ async fn up_and_down_run_for_each_node_and_may_leave_background_processes() {
     let partial = up_down::call(&pool, &launch(&["big-1", "big-2"])).await;
     assert_eq!(
         partial,
-        Err(unknown_outcome("exit status: 3: no capacity".into()))
+        Err(unknown_outcome(
+            "`up big-1`: exit status: 3; see the leader's log".into()
+        ))
     );
     assert_eq!(
         up_down::call(&pool, &terminate("big-2")).await,

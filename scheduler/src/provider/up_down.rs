@@ -6,6 +6,7 @@ use berth_host::subprocess::{StdoutMode, Subprocess};
 use berth_types::pool::{InstanceState, ProviderCall, ProviderInstance, ProviderReply};
 use futures_util::future::join_all;
 use tokio::process::Command;
+use tracing::warn;
 
 use super::script::check_exit;
 use super::{ProviderResult, rejected, unknown_outcome};
@@ -63,10 +64,19 @@ async fn run_for_each(
             .env("BERTH_NODE", node);
         runs.push(subprocess.run(command));
     }
-    for output in join_all(runs).await {
+    let mut result = Ok(());
+    for (node, output) in nodes.iter().zip(join_all(runs).await) {
+        let Err(error) = check_exit(&output, program, pool.timeout) else {
+            continue;
+        };
+        warn!(pool = %pool.config.name, node, action, why = %error.message, "the pool's program failed");
+        // Every user can read the error, but these programs may print keys or tokens that Berth cannot recognise.
+        let message = match &output.status {
+            Ok(status) => format!("`{action} {node}`: {status}; see the leader's log"),
+            Err(_) => error.message,
+        };
         // Even if this one never started, the others may have.
-        check_exit(&output, program, pool.timeout)
-            .map_err(|error| unknown_outcome(error.message))?;
+        result = Err(unknown_outcome(message));
     }
-    Ok(())
+    result
 }
