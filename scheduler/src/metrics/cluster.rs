@@ -122,7 +122,6 @@ fn state_label(node: &NodeView) -> &'static str {
         }
         NodeState::Ready => "ready",
         NodeState::Draining => "draining",
-        NodeState::Lost if is_scaled_down(node) => "terminated",
         NodeState::Lost => "lost",
     }
 }
@@ -136,13 +135,13 @@ pub(super) fn is_scaled_down(node: &NodeView) -> bool {
 }
 
 fn register_nodes(registry: &mut Registry, nodes: &[NodeView]) {
-    let counts = ["ready", "quarantined", "draining", "lost", "terminated"].map(|state| {
+    let nodes: Vec<&NodeView> = nodes.iter().filter(|node| !is_scaled_down(node)).collect();
+    let counts = ["ready", "quarantined", "draining", "lost"].map(|state| {
         let in_state = nodes.iter().filter(|node| state_label(node) == state);
         (vec![("state", state.to_owned())], in_state.count() as f64)
     });
     gauge_family(registry, &table::NODES, counts);
 
-    let nodes: Vec<&NodeView> = nodes.iter().filter(|node| !is_scaled_down(node)).collect();
     let name = |node: &NodeView| ("node", node.spec.name.clone());
     let states = nodes.iter().map(|node| {
         let labels = vec![name(node), ("state", state_label(node).to_owned())];

@@ -43,7 +43,7 @@ metrics! {
     BACKUP_FAILING = "berth_backup_failing" [] "1 if the last scheduled backup or its retention failed: see `berth status`";
     MASTER_REACHABLE = "berth_master_reachable" [master] "1 if the leader is in contact with this master";
     MASTER_ENTRIES_BEHIND = "berth_master_entries_behind" [master] "Log entries that this master does not have yet";
-    NODES = "berth_nodes" [state] "Nodes by state: `ready`, `quarantined`, `draining`, `lost` or `terminated`";
+    NODES = "berth_nodes" [state] "Nodes by state: `ready`, `quarantined`, `draining` or `lost`";
     NODE_STATE = "berth_node_state" [node, state] "1 for the state that the node is in";
     NODE_GPUS = "berth_node_gpus" [node] "GPUs of the node";
     NODE_GPUS_USED = "berth_node_gpus_used" [node] "Allocated GPUs of the node";
