@@ -323,13 +323,16 @@ impl EventLoop {
 
     fn publish_pools(&self) {
         let pools = &self.replica.state().operations.pools;
-        let specs = || pools.iter().map(|(name, status)| (name, &status.spec));
         let published = &self.sinks.shared.logged_pools;
-        let is_current = published.borrow().iter().eq(specs());
+        let is_current = published
+            .borrow()
+            .iter()
+            .eq(pools.iter().map(|(name, status)| (name, &status.spec)));
         if !is_current {
             published.send_replace(
-                specs()
-                    .map(|(name, spec)| (name.clone(), Arc::clone(spec)))
+                pools
+                    .iter()
+                    .map(|(name, status)| (name.clone(), Arc::clone(&status.spec)))
                     .collect(),
             );
         }

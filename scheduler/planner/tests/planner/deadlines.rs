@@ -74,7 +74,8 @@ fn deadline_job(workers: u32, milligpu: u32) -> JobSpec {
 }
 
 fn use_up_slack(cluster: &mut TestCluster, job: JobId) {
-    cluster.now_ms += deadline_slack_ms(&cluster.view(), &cluster.state.jobs[&job]).unwrap();
+    cluster.now_ms += deadline_slack_ms(&cluster.view(), &cluster.state.jobs[&job])
+        .expect("the job has a deadline");
 }
 
 fn bundle(actions: Vec<PolicyAction>) -> ProposedBundle {
@@ -123,7 +124,7 @@ impl HostileRun {
                 priority: 5,
                 ..lab::job(1, 2_000)
             };
-            self.cluster.submit(spec).unwrap()
+            self.cluster.submit(spec).expect("the job is valid")
         });
         let mut proposal = Proposal {
             bundles: vec![ProposedBundle::start(rival)],
@@ -154,7 +155,7 @@ impl HostileRun {
             add_node(&mut self.cluster, "a", OnDemand);
         }
         let pool = &mut self.cluster.pools[0];
-        pool.provisioning = u32::try_from(self.arrivals.len()).unwrap();
+        pool.provisioning = u32::try_from(self.arrivals.len()).expect("few nodes boot");
         pool.offerings[0].booting = pool.provisioning;
 
         let proposal = self.propose();

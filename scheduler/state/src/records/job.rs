@@ -318,7 +318,7 @@ impl Job {
     }
 
     /// True if the nodes that the job requests have left its queue or reservation.
-    pub(crate) fn is_outside_queue(&self) -> bool {
+    pub fn is_outside_queue(&self) -> bool {
         self.spec
             .groups
             .iter()

@@ -91,7 +91,7 @@ fn launching() -> TestCluster {
 }
 
 fn status(cluster: &TestCluster) -> &PoolStatus {
-    cluster.state.pool("p").unwrap()
+    cluster.state.pool("p").expect("the pool exists")
 }
 
 fn identity(node: &str) -> CertIdentity {
