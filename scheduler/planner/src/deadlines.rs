@@ -19,7 +19,7 @@ use crate::guarantees::preemption::needs_checkpoint;
 use crate::node_reservations::reservation_or_suspension_wait;
 use crate::policy::{ClusterSnapshot, Proposal};
 use crate::round::{SchedulingRound, StartRequest};
-use crate::{can_restart_losslessly, live_placements, may_resize, required_size};
+use crate::{IDLE_PAUSE_MS, can_restart_losslessly, live_placements, may_resize, required_size};
 use claims::{ClaimOutcome, ClaimSearch, NodeClaims};
 use precedence::{NodePrecedence, launched_for};
 use slack::{
@@ -100,7 +100,7 @@ impl<'a> SchedulingRound<'a> {
         for (key_ms, id) in self.index.deadlines(&view.state) {
             let from_ms = key_ms.saturating_sub(horizon_ms);
             if from_ms > view.now_ms {
-                self.request_round_by(from_ms);
+                self.wake_for_deadline(from_ms);
                 break;
             }
             let job: &Job = &view.state.jobs[id];
@@ -111,12 +111,17 @@ impl<'a> SchedulingRound<'a> {
                     self.set_filter(*id, RentalFilter::NoSpot);
                 }
                 Some(0) | None => {}
-                Some(slack_ms) => self.request_round_by(view.now_ms.saturating_add(slack_ms)),
+                Some(slack_ms) => self.wake_for_deadline(view.now_ms.saturating_add(slack_ms)),
             }
         }
         // Jobs that are late anyway must not make others late.
         urgent.sort_by_cached_key(|job| is_too_late(view, job));
         urgent
+    }
+
+    /// Deadlines that are close together share a round. [`REACTION_MS`] covers the delay.
+    fn wake_for_deadline(&mut self, at_ms: u64) {
+        self.request_round_by(at_ms.max(self.view.now_ms.saturating_add(IDLE_PAUSE_MS)));
     }
 
     fn lacks_safe_nodes(&self, job: &Job) -> bool {
@@ -236,7 +241,7 @@ impl<'a> SchedulingRound<'a> {
             .not_before_ms
             .saturating_sub(slack::changeover_ms(view, job));
         if launch_ms > view.now_ms {
-            self.request_round_by(launch_ms);
+            self.wake_for_deadline(launch_ms);
             return false;
         }
         let teams = self.queues.teams.as_ref();

@@ -257,6 +257,16 @@ fn mask_wakes_in_time_and_packs_urgent_jobs_onto_one_launch() {
 }
 
 #[test]
+fn mask_pauses_between_idle_rounds() {
+    let mut cluster = cluster(4);
+    let job = cluster.submit(deadline_job(1, 1_000)).unwrap();
+    use_up_slack(&mut cluster, job);
+    cluster.now_ms -= 1;
+    let wake_ms = cluster.plan(&Proposal::default()).wake_ms;
+    assert_eq!(wake_ms, Some(cluster.now_ms + berth_planner::IDLE_PAUSE_MS));
+}
+
+#[test]
 fn urgent_job_gives_back_the_spot_node_that_fills_its_pool() {
     let mut cluster = cluster(1);
     add_node(&mut cluster, "a", Spot);
