@@ -161,10 +161,13 @@ impl ChaosSim<'_> {
         let left_ms = instance
             .planned_end
             .map(|end| end.at_ms.saturating_sub(now));
-        if instance.is_unhealthy {
-            let verdict = Err("the image is broken".to_owned());
-            self.step_agent(machine, AgentInput::NodeHealth(verdict));
-        }
+        // A healthy agent reports too, which ends the drain of a shutdown after the reboot.
+        let verdict = if instance.is_unhealthy {
+            Err("the image is broken".to_owned())
+        } else {
+            Ok(())
+        };
+        self.step_agent(machine, AgentInput::NodeHealth(verdict));
         if has_notice {
             if !self.machines[machine].has_reclaim_notice {
                 self.machines[machine].has_reclaim_notice = true;
