@@ -166,7 +166,11 @@ impl<'v> NodeDemand<'v> {
         let priced = &self.offerings[offering];
         // Even in a full pool, chosen jobs may take the idle nodes that they had declined.
         let has_room = self.headroom_of(priced.pool) > 0 || jobs.is_some();
-        if count > 0 && has_room && priced.pool.is_available(priced.offering, self.view.now_ms) {
+        let limit = priced
+            .pool
+            .max_launch_size(priced.offering, self.view.now_ms);
+        let count = count.min(limit);
+        if count > 0 && has_room {
             self.imagine_for(offering, count);
             self.start_jobs(jobs, &BTreeMap::new());
         }

@@ -155,7 +155,7 @@ impl<'v> JobForecasts<'v> {
                 kind,
                 price: fit.price,
                 speed: goodput.map_or(1.0, |goodput| goodput / slowest),
-                available_at_ms: priced.available_at_ms(),
+                available_at_ms: priced.available_at_ms(fit.nodes),
             });
         }
         candidates

@@ -85,7 +85,10 @@ impl PricedOffering<'_> {
         )
     }
 
-    pub(super) fn available_at_ms(&self) -> u64 {
+    pub(super) fn available_at_ms(&self, nodes: u32) -> u64 {
+        if nodes <= self.offering.reduced_launch_size {
+            return self.pool.denied_until_ms;
+        }
         self.pool
             .denied_until_ms
             .max(self.offering.unavailable_until_ms)

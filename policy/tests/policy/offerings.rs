@@ -182,6 +182,18 @@ fn gang_is_one_launch_and_tries_the_next_zone_under_every_policy() {
 }
 
 #[test]
+fn refused_gang_leaves_its_offerings_to_smaller_jobs() {
+    let mut cloud = CloudFixture::new("fifo");
+    cloud.submit(lab::job(3, 8_000));
+    cloud.submit(lab::job(1, 8_000));
+    cloud.refuse(|_| true);
+    for offering in &mut cloud.cluster.pools[0].offerings {
+        offering.reduced_launch_size = 2;
+    }
+    assert_eq!(launches(&cloud.round_after(10)), ["1 large a on-demand"]);
+}
+
+#[test]
 fn small_jobs_share_a_large_node_once_that_is_cheaper() {
     let mut cloud = CloudFixture::new("fifo");
     cloud.submit(lab::job(1, 1_000));

@@ -69,7 +69,8 @@ fn plan_launches(view: &ClusterSnapshot, launches: &[LaunchRequest], plan: &mut 
         let room = target.saturating_sub(pool.nodes + pool.provisioning + *grown);
         let offering = pool.offering(&launch.offering);
         if (1..=room).contains(&launch.count)
-            && offering.is_some_and(|offering| pool.is_available(offering, view.now_ms))
+            && offering
+                .is_some_and(|offering| launch.count <= pool.max_launch_size(offering, view.now_ms))
             && suits_its_job(view, launch)
         {
             *grown += launch.count;

@@ -48,7 +48,7 @@ use crate::proposals::ProposalQueue;
 use crate::rounds::RoundScheduler;
 use crate::{Effect, ReplicaConfig};
 use growth::QueuedLaunch;
-use launches::OpenLaunch;
+use launches::{CapacityRefusal, OpenLaunch};
 use listings::PoolListings;
 use outputs::OutputSaves;
 use provider::{ProviderBackoff, ProviderCalls};
@@ -135,7 +135,7 @@ struct ManagedPool {
     launches: BTreeMap<String, OpenLaunch>,
     listings: PoolListings,
     backoff: ProviderBackoff,
-    unavailable_until_ms: BTreeMap<OfferingId, u64>,
+    refusals: BTreeMap<OfferingId, CapacityRefusal>,
     /// Set when the spending limit refuses a launch.
     unaffordable_until_ms: u64,
 }

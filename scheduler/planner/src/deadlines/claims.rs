@@ -226,10 +226,8 @@ impl<'a> OfferingSupply<'a> {
         let mut nodes: Vec<Arc<Node>> = idle.cloned().collect();
         let present = nodes.len() + offering.booting as usize;
 
-        let mut count = offering.booting;
-        if pool.is_available(offering, view.now_ms) {
-            count += pool.max_nodes.min(MAX_NEW_NODES);
-        }
+        let launchable = pool.max_launch_size(offering, view.now_ms);
+        let count = offering.booting + launchable.min(pool.max_nodes).min(MAX_NEW_NODES);
         let names = pool.future_names(state).filter(|name| {
             let instance = state.operations.instances.get(name);
             instance.is_none_or(|instance| instance.offering == offering.id)

@@ -82,10 +82,10 @@ impl SchedulingRound<'_> {
         let now_ms = self.view.now_ms;
         Some(if offerings.is_empty() {
             PoolWait::MaxNodes
-        } else if offerings
-            .iter()
-            .any(|offering| pool.is_available(offering, now_ms))
-        {
+        } else if offerings.iter().any(|offering| {
+            nodes_needed(&pool.name, &offering.template, spec)
+                .is_some_and(|count| count <= pool.max_launch_size(offering, now_ms))
+        }) {
             PoolWait::Launch
         } else {
             let obstacle = pool.obstacle.clone();

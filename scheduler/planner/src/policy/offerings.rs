@@ -20,6 +20,8 @@ pub struct PoolOffering {
     pub price_per_hour: Option<f64>,
     /// The earliest time to retry after a refusal, or 0.
     pub unavailable_until_ms: u64,
+    /// The most nodes that a launch may ask for until then, since a cloud that refuses a gang may have fewer.
+    pub reduced_launch_size: u32,
     /// This offering's part of [`NodePool::provisioning`].
     pub booting: u32,
 }
@@ -175,13 +177,24 @@ impl NodePool {
         names.map(named).collect()
     }
 
-    /// True if the pool may ask its provider for this offering now, given room below `max_nodes`.
+    /// True if the pool may ask its provider for any number of this offering now, given room below `max_nodes`.
     pub fn is_available(&self, offering: &PoolOffering, now_ms: u64) -> bool {
+        self.max_launch_size(offering, now_ms) == u32::MAX
+    }
+
+    /// The most nodes that a launch may ask for now, given room below `max_nodes`.
+    pub fn max_launch_size(&self, offering: &PoolOffering, now_ms: u64) -> u32 {
         let is_stopped = matches!(
             self.obstacle,
             Some(PoolWait::Paused(_) | PoolWait::SpendingLimit)
         );
-        !is_stopped && self.denied_until_ms.max(offering.unavailable_until_ms) <= now_ms
+        if is_stopped || now_ms < self.denied_until_ms {
+            0
+        } else if now_ms < offering.unavailable_until_ms {
+            offering.reduced_launch_size
+        } else {
+            u32::MAX
+        }
     }
 
     /// Gives the pool one on-demand offering, of its own node and price.

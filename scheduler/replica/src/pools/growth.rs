@@ -118,14 +118,15 @@ impl ManagedPool {
     }
 
     pub(super) fn is_available(&self, offering: &OfferingId, now_ms: u64) -> bool {
-        let until_ms = self
-            .unavailable_until_ms
-            .get(offering)
-            .copied()
-            .unwrap_or(0);
+        self.can_launch(offering, 1, now_ms)
+    }
+
+    fn can_launch(&self, offering: &OfferingId, count: u32, now_ms: u64) -> bool {
+        let refusal = self.refusal_of(offering, now_ms);
         self.status.pause.is_none()
             && !self.status.is_removed
-            && until_ms.max(self.backoff.until_ms) <= now_ms
+            && self.backoff.until_ms <= now_ms
+            && refusal.is_none_or(|refusal| count < refusal.count)
             && self.templates.contains_key(offering)
     }
 
@@ -161,7 +162,7 @@ impl ManagedPool {
             }
             if request.count == 0
                 || cx.now_ms >= queued.since_ms + MAX_QUEUED_MS
-                || !self.is_available(&request.offering, cx.now_ms)
+                || !self.can_launch(&request.offering, request.count, cx.now_ms)
             {
                 cx.rounds.request_for_policy();
                 continue;

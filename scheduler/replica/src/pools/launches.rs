@@ -6,8 +6,8 @@ use berth_planner::policy::{CapacityOutcome, LaunchRequest};
 use berth_state::State;
 use berth_state::pools::PoolUpdate;
 use berth_types::pool::{
-    InstancePhase, LaunchCall, PoolInstance, ProviderCall, ProviderError, ProviderErrorKind,
-    ProviderInstance,
+    InstancePhase, LaunchCall, OfferingId, PoolInstance, ProviderCall, ProviderError,
+    ProviderErrorKind, ProviderInstance,
 };
 use berth_types::{DrainCause, NodeDrain};
 
@@ -34,7 +34,19 @@ pub(super) struct OpenLaunch {
     unknown_calls: u32,
 }
 
+/// Holds back an offering's launches of at least `count` nodes.
+#[derive(Clone, Copy)]
+pub(super) struct CapacityRefusal {
+    pub(super) count: u32,
+    pub(super) until_ms: u64,
+}
+
 impl ManagedPool {
+    pub(super) fn refusal_of(&self, offering: &OfferingId, now_ms: u64) -> Option<CapacityRefusal> {
+        let refusal = *self.refusals.get(offering)?;
+        (now_ms < refusal.until_ms).then_some(refusal)
+    }
+
     pub(super) fn begin_launch(&mut self, cx: &mut PoolContext<'_>, request: &LaunchRequest) {
         if !self.admit_cost(cx, request) {
             return;
@@ -260,9 +272,13 @@ impl ManagedPool {
         }
 
         if is_capacity_error(error) {
-            self.unavailable_until_ms
-                .insert(call.offering.clone(), cx.now_ms + UNAVAILABLE_MS);
             let count = saturating_u32(call.nodes.len());
+            let earlier = self.refusal_of(&call.offering, cx.now_ms);
+            let refusal = CapacityRefusal {
+                count: earlier.map_or(count, |earlier| earlier.count.min(count)),
+                until_ms: cx.now_ms + UNAVAILABLE_MS,
+            };
+            self.refusals.insert(call.offering.clone(), refusal);
             cx.observe(
                 &self.instances[&nodes[0]].record,
                 CapacityOutcome::Refused,

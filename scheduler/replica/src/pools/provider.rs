@@ -116,19 +116,20 @@ impl ManagedPool {
             }
             (_, Err(error)) => return self.on_error(cx, &call.call, error),
         }
-        if self.is_error_cured_by(&call.call) {
+        if self.is_error_cured_by(&call.call, cx.now_ms) {
             self.status.last_error = None;
             self.propose(cx, PoolUpdate::ClearError);
         }
     }
 
-    fn is_error_cured_by(&self, call: &ProviderCall) -> bool {
+    fn is_error_cured_by(&self, call: &ProviderCall, now_ms: u64) -> bool {
         let Some(failure) = &self.status.last_error else {
             return false;
         };
         match (call, &failure.offering) {
             (ProviderCall::Launch(launch), Some(offering)) => {
-                *offering == launch.offering || !is_capacity_error(&failure.error)
+                (*offering == launch.offering && self.refusal_of(offering, now_ms).is_none())
+                    || !is_capacity_error(&failure.error)
             }
             (ProviderCall::Launch(_), None) | (_, Some(_)) => false,
             (ProviderCall::List, None) => {

@@ -220,7 +220,7 @@ impl ManagedPool {
     /// Ends all back-offs, since an operator may have removed their cause.
     fn retry_now(&mut self) {
         self.backoff = ProviderBackoff::default();
-        self.unavailable_until_ms.clear();
+        self.refusals.clear();
         self.unaffordable_until_ms = 0;
     }
 }

@@ -149,13 +149,8 @@ fn future_or_zero(at_ms: u64, now_ms: u64) -> u64 {
 
 impl ManagedPool {
     fn offering_retry_ms(&self, offering: &OfferingId, now_ms: u64) -> u64 {
-        future_or_zero(
-            self.unavailable_until_ms
-                .get(offering)
-                .copied()
-                .unwrap_or(0),
-            now_ms,
-        )
+        self.refusal_of(offering, now_ms)
+            .map_or(0, |refusal| refusal.until_ms)
     }
 
     fn policy_view(&self, state: &State, now_ms: u64) -> NodePool {
@@ -167,6 +162,9 @@ impl ManagedPool {
             template: Arc::clone(template),
             price_per_hour: self.price_of(id).map(from_micros),
             unavailable_until_ms: self.offering_retry_ms(id, now_ms),
+            reduced_launch_size: self
+                .refusal_of(id, now_ms)
+                .map_or(0, |refusal| refusal.count.saturating_sub(1)),
             booting: members.starting.get(id).copied().unwrap_or(0),
         });
         NodePool {
@@ -208,9 +206,9 @@ impl ManagedPool {
             }));
         }
         if self
-            .unavailable_until_ms
+            .refusals
             .values()
-            .any(|until_ms| *until_ms > now_ms)
+            .any(|refusal| refusal.until_ms > now_ms)
         {
             let error = error.filter(|error| is_capacity_error(error));
             return Some(PoolWait::NoCapacity(

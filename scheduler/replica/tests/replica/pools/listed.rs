@@ -235,6 +235,17 @@ fn refusal_moves_on_to_the_next_zone_but_splits_no_gang() {
 }
 
 #[test]
+fn refused_gang_holds_back_no_smaller_launch() {
+    let mut cloud = CloudFixture::start(spec(0));
+    cloud.errors.push_back(ProviderErrorKind::Quota);
+    for count in [2, 2, 1] {
+        cloud.plan(request(OnDemand, count));
+    }
+    assert_eq!((cloud.launches.len(), cloud.running()), (2, 1));
+    assert!(cloud.view().last_error.is_some());
+}
+
+#[test]
 fn incomplete_gang_is_given_back() {
     let mut cloud = CloudFixture::start(spec(0));
     cloud.plan(request(OnDemand, 2));

@@ -128,7 +128,7 @@ impl PoolRentals {
                 template: Arc::clone(&offering.template),
                 price_per_hour: Some(offering.config.price_per_hour),
                 unavailable_until_ms: offering.unavailable_until_ms,
-                booting: 0,
+                ..PoolOffering::default()
             });
         }
         for (&node, instance) in &self.instances {
