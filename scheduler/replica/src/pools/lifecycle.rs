@@ -125,7 +125,29 @@ impl ManagedPool {
         }
     }
 
+    /// A new node without its GPUs must not become the template, or no GPU job would fit the pool any more.
+    fn missing_gpus(&self, node: &Node) -> Option<String> {
+        let instance = self.instances.get(node.name())?;
+        let record = &instance.record;
+        let is_new = instance.is_on_trial || !record.has_worked;
+        if !is_new || node.lost || self.has_up_down_scripts() || self.is_outdated(record) {
+            return None;
+        }
+        let catalogue = self.status.catalogue.as_deref();
+        let spec = &self.status.spec;
+        let expected = spec
+            .shape_of(&record.offering.instance_type, catalogue)?
+            .gpus;
+        let found = node.registered_spec().gpus.len();
+        (found < expected as usize).then(|| {
+            format!(
+                "it has {found} of {expected} GPUs; check the image's driver, or the pool's `gpus`"
+            )
+        })
+    }
+
     fn follow_service(&mut self, cx: &mut PoolContext<'_>, node: &Node) {
+        let missing_gpus = self.missing_gpus(node);
         let timeout_ms = self.boot_timeout_ms();
         let Some(instance) = self.watch(node.name()) else {
             return;
@@ -140,7 +162,7 @@ impl ManagedPool {
         if node.lost {
             instance.is_on_trial = false;
         }
-        let Some(fault) = health_fault(node) else {
+        let Some(fault) = health_fault(node).or(missing_gpus.as_deref()) else {
             instance.unhealthy_since_ms = None;
             return;
         };

@@ -257,6 +257,27 @@ fn incomplete_gang_is_given_back() {
 }
 
 #[test]
+fn node_without_its_gpus_is_a_failed_boot_and_no_template() {
+    let mut pool = spec(0);
+    pool.shape.gpus = Some(3);
+    let mut cloud = CloudFixture::start(pool);
+    cloud.plan(request(OnDemand, 1));
+    cloud.join("big-0");
+    cloud.advance(LISTING_MS);
+    assert_eq!((cloud.running(), cloud.view().failed_boots), (0, 1));
+    assert!(cloud.cluster.event_texts("pool.boot_failed")[0].contains("2 of 3 GPUs"));
+    assert!(
+        cloud
+            .cluster
+            .state()
+            .pool("big")
+            .unwrap()
+            .observed
+            .is_empty()
+    );
+}
+
+#[test]
 fn unhealthy_boots_pause_the_pool_until_it_is_resumed() {
     let mut cloud = CloudFixture::start(PoolSpec {
         max_nodes: 1,
