@@ -9,6 +9,8 @@ pub(crate) type Result<T> = std::result::Result<T, ProviderError>;
 
 const MAX_CODE_CHARS: usize = 64;
 const MAX_MESSAGE_CHARS: usize = 400;
+/// The account cannot have spot instances yet, which must not hold up those on demand.
+const NO_SPOT_ROLE: &str = "AuthFailure.ServiceLinkedRoleCreationNotPermitted";
 
 pub(crate) fn misconfigured(message: String) -> ProviderError {
     ProviderError {
@@ -47,6 +49,7 @@ pub(crate) fn from_response(action: &str, status: StatusCode, error: &XmlElement
             "; check the provider's keys and the master's clock"
         }
         "UnauthorizedOperation" => "; docs/operate/ec2.md has the IAM policy",
+        NO_SPOT_ROLE => "; docs/operate/ec2.md shows how to create the service-linked role",
         _ => "",
     };
     ProviderError {
@@ -70,7 +73,7 @@ fn classify(code: &str, status: StatusCode) -> ProviderErrorKind {
         | "UnfulfillableCapacity"
         | "ReservationCapacityExceeded" => ProviderErrorKind::NoCapacity,
         _ if code.starts_with("Insufficient") => ProviderErrorKind::NoCapacity,
-        "MaxSpotInstanceCountExceeded" => ProviderErrorKind::Quota,
+        "MaxSpotInstanceCountExceeded" | NO_SPOT_ROLE => ProviderErrorKind::Quota,
         _ if code.ends_with("LimitExceeded") => ProviderErrorKind::Quota,
         // An earlier call with this key has launched instances.
         _ if code.starts_with("Idempotent") => ProviderErrorKind::Unknown,
@@ -92,6 +95,7 @@ mod tests {
             ("Unsupported", 400, NoCapacity),
             ("UnsupportedOperation", 400, Rejected),
             ("VcpuLimitExceeded", 400, Quota),
+            (NO_SPOT_ROLE, 403, Quota),
             ("RequestLimitExceeded", 503, Throttled),
             ("IdempotentInstanceTerminated", 400, Unknown),
             ("UnauthorizedOperation", 403, Rejected),
