@@ -303,6 +303,7 @@ fn unhealthy_boots_pause_the_pool_until_it_is_resumed() {
         (cloud.running(), cloud.view().state),
         (0, PoolState::Paused)
     );
+    assert_eq!(cloud.cluster.event_texts("node.registered").len(), 3);
     let resume = |name: &str| Request::ResumePool {
         name: name.into(),
         user: "ada".into(),

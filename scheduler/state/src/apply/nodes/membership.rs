@@ -144,7 +144,13 @@ impl Transition<'_> {
                 self.record_node_return(id, lost_ms, was_fenced, !restarted);
             }
             self.begin_uptime(id);
-            self.node_event(NodeEvent::Returned.name(), id, "is back");
+            if was_terminated {
+                // A return would count as an outage of the new machine, and notify operators.
+                let text = format!("joins: {}", resources_text(self.state, spec));
+                self.node_event("node.registered", id, &text);
+            } else {
+                self.node_event(NodeEvent::Returned.name(), id, "is back");
+            }
             self.refresh_all_store_needs();
         } else if restarted && spec.admission.users != [PODS_ONLY_USER] {
             // A node that runs only pods is exempt, since they survive the restart.
