@@ -109,11 +109,17 @@ impl ManagedPool {
 
     /// Counts a failed boot, and gives back the launch.
     pub(super) fn fail_boot(&mut self, cx: &mut PoolContext<'_>, name: &str, reason: &str) {
-        let key = self.instances[name].record.launch_key.clone();
+        let record = &self.instances[name].record;
+        let key = record.launch_key.clone();
+        // The record is about to go, and the cloud knows the cause only by this id.
+        let reason = match record.instance_id.as_str() {
+            "" => reason.to_owned(),
+            id => format!("{reason} (instance {id})"),
+        };
         let update = PoolUpdate::FailBoot {
             node: name.to_owned(),
             launch_key: key.clone(),
-            reason: reason.to_owned(),
+            reason,
         };
         self.propose(cx, update);
         self.give_back_launch(cx, &key);

@@ -46,7 +46,7 @@ enum OrphanStage {
 }
 
 fn orphan_warning(id: &str) -> String {
-    format!("terminates instance {id}, of which it has no record")
+    format!("terminates instance {id}, which is stopped or belongs to no node")
 }
 
 fn exists(instance: &ProviderInstance) -> bool {

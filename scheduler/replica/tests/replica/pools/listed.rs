@@ -254,6 +254,7 @@ fn incomplete_gang_is_given_back() {
     cloud.advance(BOOT_TIMEOUT_MS + 5_000);
     assert_eq!((cloud.running(), cloud.view().failed_boots), (0, 1));
     assert!(cloud.cluster.event_texts("node.lost").is_empty());
+    assert!(cloud.cluster.event_texts("pool.boot_failed")[0].contains(&cloud.instances[1].id));
 }
 
 #[test]
