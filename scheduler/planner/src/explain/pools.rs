@@ -53,7 +53,15 @@ impl SchedulingRound<'_> {
         if matches!(wait, PoolWait::Launch | PoolWait::NoCapacity(_))
             && self.deadlines.filters.get(&job.id) == Some(&RentalFilter::NoOnDemand)
         {
-            return Some(PoolWait::Spot.reason(proposal.waits_for_spot.get(&job.id)?));
+            let awaited = proposal.waits_for_spot.get(&job.id)?;
+            let mut reason = PoolWait::Spot.reason(awaited);
+            if let PoolWait::NoCapacity(error) = &wait
+                && !error.is_empty()
+                && *awaited == pool.name
+            {
+                reason.text = format!("{}; last error: {error}", reason.text).into();
+            }
+            return Some(reason);
         }
         Some(wait.reason(&pool.name))
     }
@@ -73,6 +81,9 @@ impl SchedulingRound<'_> {
             return None;
         }
         if offerings.iter().any(|offering| offering.booting > 0) {
+            if pool.obstacle == Some(PoolWait::MaxNodes) {
+                return Some(PoolWait::MaxNodes);
+            }
             return Some(PoolWait::Booting);
         }
         offerings.retain(|offering| {

@@ -430,12 +430,19 @@ fn gang_stays_in_one_zone_whatever_is_proposed() {
 #[test]
 fn pool_state_is_the_reason_in_plans_and_in_why() {
     type Change = fn(&mut NodePool);
-    let rows: [(Change, &str); 7] = [
+    let rows: [(Change, &str); 8] = [
         (|_| {}, "WaitingForSpot"),
         (|_| {}, "Resources"),
         (|p| p.offerings[0].booting = 1, "NodesBooting"),
         (|p| p.denied_until_ms = u64::MAX, "NoCapacity"),
         (|p| p.provisioning = 1, "PoolMaxNodes"),
+        (
+            |p| {
+                p.offerings[0].booting = 1;
+                p.obstacle = Some(PoolWait::MaxNodes);
+            },
+            "PoolMaxNodes",
+        ),
         (
             |p| p.obstacle = Some(PoolWait::Paused("x".into())),
             "PoolPaused",

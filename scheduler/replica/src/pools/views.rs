@@ -215,7 +215,13 @@ impl ManagedPool {
                 error.map(ToString::to_string).unwrap_or_default(),
             ));
         }
-        None
+        // Queued launches count as booting, though they may only wait for room.
+        let awaits_room = !self.queued.is_empty()
+            && self.headroom(&self.members(state, now_ms)) == 0
+            && !self
+                .watched_instances()
+                .any(|(_, instance)| instance.is_starting());
+        awaits_room.then_some(PoolWait::MaxNodes)
     }
 
     fn client_view(&self, state: &State, now_ms: u64) -> PoolView {
