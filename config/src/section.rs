@@ -222,7 +222,10 @@ impl<'t> ConfigSection<'t> {
                 other => Err((describe_invalid(&other), format!("a table: [{path}]"))),
             }
         };
-        self.table(key).read_entries(read).collect()
+        let header = format!("{}.NAME", self.key_path(key));
+        self.table_with_hint(key, &header)
+            .read_entries(read)
+            .collect()
     }
 
     /// Converts every entry with `read`, which receives its name, line and value.
@@ -308,12 +311,21 @@ impl<'t> ConfigSection<'t> {
 
     /// Reads a subtable. Empty if absent.
     pub fn table(&mut self, key: &'static str) -> ConfigSection<'t> {
+        let header = self.key_path(key);
+        self.table_with_hint(key, &header)
+    }
+
+    fn table_with_hint(&mut self, key: &'static str, header: &str) -> ConfigSection<'t> {
         let path = self.key_path(key);
         let (line, table) = match self.value(key) {
             None => (self.line, DeTable::new()),
             Some((line, DeValue::Table(table))) => (line, table),
             Some((line, other)) => {
-                self.add_error(key, describe_invalid(&other), format!("a table: [{path}]"));
+                self.add_error(
+                    key,
+                    describe_invalid(&other),
+                    format!("a table: [{header}]"),
+                );
                 (line, DeTable::new())
             }
         };

@@ -176,6 +176,12 @@ memory = "4GiB"
     }
 
     #[test]
+    fn table_of_the_masters_configuration_gets_the_right_header() {
+        let error = parse("[[pools]]\nname = 'burst'").unwrap_err().to_string();
+        assert!(error.contains("[pools.NAME]"), "{error}");
+    }
+
+    #[test]
     fn errors_name_the_key_and_the_fix() {
         for (good, bad, expected) in [
             ("max_nodes = 16", "", "pools.burst.max_nodes: missing"),
