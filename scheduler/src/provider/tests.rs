@@ -190,7 +190,7 @@ async fn up_and_down_run_for_each_node_and_may_leave_background_processes() {
     let body = "echo $1 $BERTH_POOL $BERTH_NODE >> $2\n\
                 case $1-$2 in\n\
                 up-big-0) sleep 30 & ;;\n\
-                up-big-1) echo no capacity >&2; exit 3 ;;\n\
+                up-big-1) echo AuthFailure with a secret >&2; exit 3 ;;\n\
                 esac";
     let script = write_script(dir.path(), body);
     let pool = PoolSettings {
@@ -212,7 +212,7 @@ async fn up_and_down_run_for_each_node_and_may_leave_background_processes() {
     assert_eq!(
         partial,
         Err(unknown_outcome(
-            "`up big-1`: exit status: 3; see the leader's log".into()
+            "`up big-1`: exit status: 3: AuthFailure; see the leader's log".into()
         ))
     );
     assert_eq!(

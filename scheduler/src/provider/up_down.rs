@@ -12,6 +12,22 @@ use super::script::check_exit;
 use super::{ProviderResult, rejected, unknown_outcome};
 use crate::config::PoolSettings;
 
+/// Common error codes of AWS, Google Cloud and Azure. They are the only part of a program's output that users see.
+const KNOWN_CODES: [&str; 12] = [
+    "InsufficientInstanceCapacity",
+    "VcpuLimitExceeded",
+    "MaxSpotInstanceCountExceeded",
+    "RequestLimitExceeded",
+    "UnauthorizedOperation",
+    "AuthFailure",
+    "ZONE_RESOURCE_POOL_EXHAUSTED",
+    "QUOTA_EXCEEDED",
+    "AllocationFailed",
+    "SkuNotAvailable",
+    "QuotaExceeded",
+    "AuthorizationFailed",
+];
+
 pub(super) async fn call(
     pool: &PoolSettings,
     call: &ProviderCall,
@@ -71,8 +87,11 @@ async fn run_for_each(
         };
         warn!(pool = %pool.config.name, node, action, why = %error.message, "the pool's program failed");
         // Every user can read the error, but these programs may print keys or tokens that Berth cannot recognise.
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let code = KNOWN_CODES.into_iter().find(|code| stderr.contains(*code));
+        let cause = code.map_or(String::new(), |code| format!(": {code}"));
         let message = match &output.status {
-            Ok(status) => format!("`{action} {node}`: {status}; see the leader's log"),
+            Ok(status) => format!("`{action} {node}`: {status}{cause}; see the leader's log"),
             Err(_) => error.message,
         };
         // Even if this one never started, the others may have.
