@@ -196,6 +196,11 @@ impl PoolManager {
         self.by_name.is_empty()
     }
 
+    pub(super) fn can_shrink(&self) -> bool {
+        let mut pools = self.by_name.values();
+        pools.any(|pool| pool.instances.len() > pool.status.spec.min_nodes as usize)
+    }
+
     /// The nodes of the watched instances in these phases.
     fn watched_nodes<'s>(&self, state: &'s State, phases: &[InstancePhase]) -> Vec<&'s Node> {
         let mut nodes: Vec<&Node> = Vec::new();

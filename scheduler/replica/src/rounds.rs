@@ -29,6 +29,8 @@ const PAUSE_FACTOR: u64 = 3;
 const ARRIVALS_PAUSE_MS: u64 = 20;
 /// A round whose policy has not answered within this time is abandoned.
 const ANSWER_TIMEOUT_MS: u64 = 10_000;
+/// Rented nodes get a round this often, so that a lost plan or wake-up time does not leave idle ones running for ever.
+const POOL_ROUND_INTERVAL_MS: u64 = 60_000;
 /// The size at which a plan, or the policy's learned state, is split into several commands.
 const MAX_PLAN_BYTES: usize = 32 << 10;
 
@@ -53,6 +55,8 @@ pub(super) struct RoundScheduler {
     /// Mere arrivals do not start a round before this.
     arrivals_ms: u64,
     last_round_ms: u64,
+    /// When the policy was last asked.
+    asked_ms: u64,
     /// The number of rounds that this leader has started.
     pub(super) count: u64,
     pub(super) last_duration_ms: u64,
@@ -184,10 +188,13 @@ impl Leader<'_> {
         let is_woken = rounds.has_new_policy || rounds.wake_ms.is_some_and(|at_ms| at_ms <= now_ms);
         // Freed capacity may leave a node idle, which its pool must see even without pending jobs.
         let is_pool_due = (is_woken || rounds.may_have_capacity) && !self.pools.is_empty();
+        let is_pool_overdue =
+            rounds.asked_ms + POOL_ROUND_INTERVAL_MS <= now_ms && self.pools.can_shrink();
         let is_learning_due = rounds.learn_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         let has_work = has_jobs_to_plan(self.state)
             || (is_woken && !self.state.active.is_empty())
             || is_pool_due
+            || is_pool_overdue
             || is_learning_due;
         rounds.is_requested = false;
         rounds.may_have_capacity = false;
@@ -203,6 +210,7 @@ impl Leader<'_> {
             rounds.learn_at_ms = None;
         }
         rounds.has_new_policy = false;
+        rounds.asked_ms = now_ms;
         rounds.count += 1;
         let round = rounds.count;
         rounds.running = Some(RunningRound {

@@ -192,6 +192,16 @@ fn terminate(number: u64) -> Vec<(String, PoolScript)> {
 }
 
 #[test]
+fn idle_node_is_terminated_although_no_plan_asks_for_a_round() {
+    let mut fixture = PoolFixture::start(1, 0);
+    fixture.join(0);
+    fixture.advance(LEADER_GRACE_MS);
+    fixture.set_target(0);
+    fixture.advance(65_000);
+    assert_eq!(fixture.take_requests(), terminate(0));
+}
+
+#[test]
 fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
     let mut fixture = PoolFixture::start(1, 0);
     fixture.advance(LEADER_GRACE_MS);
