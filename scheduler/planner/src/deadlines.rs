@@ -282,6 +282,7 @@ impl<'a> SchedulingRound<'a> {
         }
         if job.is_pending() {
             self.set_filter(id, RentalFilter::NoOnDemand);
+            self.plan.waits_for_spot.insert(id);
         } else if self.evictable(id).is_some()
             && deadline_slack_ms(view, job).is_some()
             && !is_near_deadline(view, job)

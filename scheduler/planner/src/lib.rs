@@ -195,6 +195,8 @@ pub struct Plan {
     pub expedited: BTreeMap<JobId, usize>,
     /// Jobs that are holding out for a better placement.
     pub declined: BTreeSet<JobId>,
+    /// Pending jobs that are kept off rented on-demand nodes at the policy's wish.
+    pub waits_for_spot: BTreeSet<JobId>,
     pub stats: PlanStats,
 }
 

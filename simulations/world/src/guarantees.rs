@@ -14,6 +14,7 @@ mod backfill;
 mod delay;
 mod fair_share;
 mod preemption;
+mod rentals;
 mod teams;
 
 use berth_planner::{

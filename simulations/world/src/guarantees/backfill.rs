@@ -14,6 +14,7 @@ use berth_planner::{
 use berth_state::{BackfillPhase, Job, JobStart, milligpu_of};
 use berth_types::{AttemptPhase, TaskPlacement};
 
+use super::rentals::may_pass;
 use super::{
     GuaranteeResult, all_starts, fits, is_left_waiting, new_starts, queue_limit, same_team_queue,
 };
@@ -61,7 +62,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
                 milligpu_of(&start.placements) + waiting.spec.min_milligpu() > limit;
             let exhausts_nodes = with.is_none() && limit == u64::MAX;
             let blocks_for_ever = job.spec.time_limit_ms == 0 && (exhausts_limit || exhausts_nodes);
-            if delays_first || blocks_for_ever {
+            if (delays_first || blocks_for_ever) && !may_pass(view, plan, start, waiting) {
                 return Err(format!(
                     "BACKFILL: job {} delays job {} from {without:?} to {with:?}",
                     job.id, waiting.id

@@ -6,10 +6,11 @@
 use berth_planner::{ClusterSnapshot, Plan};
 
 use super::fair_share::may_be_above_share;
+use super::rentals::may_pass;
 use super::{GuaranteeResult, are_interchangeable, left_waiting, new_starts, same_team_queue};
 
 pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
-    for (job, _) in new_starts(view, plan) {
+    for (job, start) in new_starts(view, plan) {
         let earlier =
             left_waiting(view, plan).take_while(|other| other.pending_key() < job.pending_key());
         for other in earlier {
@@ -21,6 +22,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
                 break;
             }
             if are_interchangeable(view, job, other)
+                && !may_pass(view, plan, start, other)
                 && (job.spec.user == other.spec.user || !may_be_above_share(view, other))
             {
                 return Err(format!(

@@ -10,6 +10,7 @@ use berth_planner::{ClusterSnapshot, Plan};
 use berth_state::{Job, USAGE_WINDOW_MS, allocated_milligpu, milligpu_of};
 use berth_types::JobState;
 
+use super::rentals::may_pass;
 use super::{GuaranteeResult, are_interchangeable, is_left_waiting, new_starts, same_team_queue};
 
 /// A wait of this many maximum delays indicates sustained overload.
@@ -44,7 +45,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
             .filter(|(request, _)| request.spec().user != job.spec.user);
         // The jobs of a request group are alike, so its first stands for all.
         for other in groups.filter_map(|(_, group)| state.job(group.get_min()?.job)) {
-            if should_start_first(view, plan, other, job) {
+            if should_start_first(view, plan, other, job) && !may_pass(view, plan, start, other) {
                 return Err(format!(
                     "FAIR_SHARE: job {} of {} starts before job {} of {}, who has had less",
                     job.id, job.spec.user, other.id, other.spec.user

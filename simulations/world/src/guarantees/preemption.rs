@@ -4,6 +4,7 @@
 use berth_planner::ClusterSnapshot;
 use berth_state::{Eviction, Job, JobStart, PlanBundle};
 
+use super::rentals::must_leave_spot;
 use super::{GuaranteeResult, same_team_queue};
 
 pub(super) fn check(view: &ClusterSnapshot, bundle: &PlanBundle) -> GuaranteeResult {
@@ -44,6 +45,9 @@ fn eviction_violation(
     if let Some(restart) = bundle.starts.iter().find(|start| start.job == victim.id) {
         restart_violation(view, eviction, victim, restart, &preemptors)
     } else if bundle.starts.is_empty() {
+        if must_leave_spot(view, victim) {
+            return None;
+        }
         optimisation_violation(view, eviction, victim)
     } else {
         stop_violation(view, eviction, victim, preemptors)
@@ -88,7 +92,7 @@ fn restart_violation(
         victim.borrowed_milligpu() > 0 && preemptors.iter().copied().any(reclaims_quota);
     let is_outranked = !is_resized && preemptors.iter().copied().any(outranks);
     let is_in_place = !eviction.keeps.is_empty();
-    if is_recalled || is_outranked || is_in_place {
+    if is_recalled || is_outranked || is_in_place || must_leave_spot(view, victim) {
         return None;
     }
     optimisation_violation(view, eviction, victim)
