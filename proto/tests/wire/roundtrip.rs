@@ -55,7 +55,15 @@ fn jobs_round_trip() {
 fn nodes_round_trip() {
     assert_round_trips::<v1::NodeSpec, NodeSpec>();
     assert_round_trips::<v1::Node, NodeView>();
-    assert_round_trips::<v1::Pool, berth_api::pools::PoolView>();
+    for mut pool in samples::<berth_api::pools::PoolView>() {
+        // Only the leader needs these, so they are not sent.
+        for instance in pool.instances.values_mut() {
+            instance.was_listed = false;
+            instance.has_worked = false;
+            instance.has_joined = false;
+        }
+        assert_decodes_to(v1::Pool::from(pool.clone()), pool);
+    }
     for reservation in samples::<NodeReservation>() {
         assert_decodes_to(v1::Reservation::from(reservation.clone()), reservation);
     }

@@ -122,6 +122,7 @@ impl JobSpec {
 
 /// A machine of a pool, from before its launch call until the provider confirms its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PoolInstance {
     pub pool: String,
     pub phase: InstancePhase,
