@@ -211,6 +211,7 @@ impl Autoscale {
 
     /// Proposes launches, moves, the idle nodes to keep and pool sizes, and schedules the next scan.
     fn scan(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
+        self.expire_excess_nodes(view);
         let offerings = priced_offerings(view);
         self.market.count_instances(view, &offerings);
         let forecasts = JobForecasts::new(view, proposal.runtimes.as_ref());
@@ -260,6 +261,20 @@ impl Autoscale {
         self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
     }
 
+    /// Idle nodes above a lowered `max_nodes` do not wait for their timeout.
+    fn expire_excess_nodes(&mut self, view: &ClusterSnapshot) {
+        for pool in view.pools.iter().filter(|pool| is_in_site_file(view, pool)) {
+            let excess = pool.nodes.saturating_sub(pool.max_nodes) as usize;
+            let own = self
+                .idle_nodes
+                .values_mut()
+                .filter(|idle| idle.pool == pool.name);
+            for idle in own.take(excess) {
+                idle.timeout_ms = 0;
+            }
+        }
+    }
+
     fn mark_awaited(&mut self, view: &ClusterSnapshot, used: &BTreeSet<NodeId>) {
         let is_refused = next_retry_ms(view).is_some();
         for (id, idle) in &mut self.idle_nodes {
@@ -281,6 +296,14 @@ impl Autoscale {
     ) {
         let overdue = std::mem::take(&mut self.overdue_releases);
         for pool in view.pools.iter() {
+            // A fixed `[[pools]]` table keeps the nodes that were added by hand, unless the policy is named `autoscale`.
+            if pool.min_nodes == pool.max_nodes
+                && !is_in_site_file(view, pool)
+                && !sizes_pools(&self.name)
+            {
+                launches.retain(|launch| launch.pool != pool.name);
+                continue;
+            }
             let idle = self
                 .idle_nodes
                 .values()
@@ -404,6 +427,11 @@ impl Policy for Autoscale {
         proposal.wake_ms = proposal.wake_ms.into_iter().chain(wake_ms).min();
         proposal
     }
+}
+
+fn is_in_site_file(view: &ClusterSnapshot, pool: &NodePool) -> bool {
+    let status = view.state.pool(&pool.name);
+    status.is_some_and(|status| !status.spec.has_up_down_scripts())
 }
 
 /// Returns when the next back-off of a pool or an offering ends.

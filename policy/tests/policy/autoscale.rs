@@ -152,3 +152,18 @@ fn consolidation_wakes_at_the_break_even_time() {
     cluster.now_ms = break_even_ms;
     assert_eq!(round(&mut cluster).bundles.len(), 1);
 }
+
+#[test]
+fn fixed_pool_loses_extra_nodes_only_under_a_policy_named_autoscale() {
+    let unnamed = berth_policy::autoscale::Autoscale::new(crate::policy("fifo"));
+    for (policy, target) in [
+        (crate::policy("autoscale+fifo"), Some(4)),
+        (Box::new(unnamed), None),
+    ] {
+        let mut fixture = AutoscaleFixture::new(5);
+        fixture.policy = policy;
+        fixture.cluster.pools[0].min_nodes = 4;
+        fixture.plan_at(0);
+        assert_eq!(fixture.plan_at(3_600).pools.get("p").copied(), target);
+    }
+}

@@ -48,7 +48,7 @@ impl ManagedPool {
             && rate * u128::from(duration_ms - in_period_ms) <= amount
     }
 
-    fn can_launch(&self, state: &State, price_micros: u64, now_ms: u64) -> bool {
+    fn can_afford(&self, state: &State, price_micros: u64, now_ms: u64) -> bool {
         let duration_ms = self.status.spec.boot_ms.saturating_add(LAUNCH_RESERVE_MS);
         self.can_pay(state, price_micros, duration_ms, now_ms)
     }
@@ -60,13 +60,13 @@ impl ManagedPool {
             .filter_map(|offering| self.price_of(offering))
             .min();
         now_ms < self.unaffordable_until_ms
-            || !self.can_launch(state, cheapest.unwrap_or(0), now_ms)
+            || !self.can_afford(state, cheapest.unwrap_or(0), now_ms)
     }
 
     /// Returns whether the limit allows a launch, and lets the policy know if not.
     pub(super) fn admit_cost(&mut self, cx: &mut PoolContext<'_>, request: &LaunchRequest) -> bool {
         let price = self.price_of(&request.offering).unwrap_or(0);
-        let is_allowed = self.can_launch(
+        let is_allowed = self.can_afford(
             cx.state,
             price.saturating_mul(u64::from(request.count)),
             cx.now_ms,
