@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use berth_types::pool::CapacityType;
+use berth_types::pool::{CapacityType, POOL_LABEL};
 use berth_types::{GroupSpec, JobSpec, NodeId, NodeSpec, ValidationError};
 
 use super::PoolStatus;
@@ -24,6 +24,7 @@ struct PoolTemplates {
     templates: Vec<Arc<NodeSpec>>,
     has_unknown_shapes: bool,
     is_spot_only: bool,
+    has_up_down_scripts: bool,
 }
 
 impl<'a> GrownCluster<'a> {
@@ -44,6 +45,7 @@ impl<'a> GrownCluster<'a> {
             max_nodes: status.spec.max_nodes,
             has_unknown_shapes: templates.is_empty() || templates.len() < offerings.len(),
             templates,
+            has_up_down_scripts: status.spec.has_up_down_scripts(),
             is_spot_only: !status.spec.capacity_types.contains(&CapacityType::OnDemand),
         });
     }
@@ -65,7 +67,7 @@ impl<'a> GrownCluster<'a> {
             if is_usable(pool) {
                 pool.grow(state.to_mut(), &pool.best_templates(spec), spec);
             } else {
-                pool.forget_nodes(state.to_mut(), |_, _| true);
+                pool.forget_shapes(state.to_mut());
             }
         }
         if self
@@ -117,8 +119,7 @@ impl PoolTemplates {
     }
 
     fn grow(&self, state: &mut State, templates: &[Arc<NodeSpec>], spec: &JobSpec) {
-        // The next machine of such a name may have another shape.
-        self.forget_nodes(state, State::is_terminated);
+        self.forget_shapes(state);
         for template in templates {
             let shape = Arc::new(NodeShape::from_spec(template));
             let count = state.shapes.entry(shape).or_default();
@@ -136,7 +137,11 @@ impl PoolTemplates {
                 .take(self.max_nodes as usize)
                 .chain(&group.exclude_nodes)
             {
-                if is_pool_node_name(&self.name, name) && !state.node_ids.contains_key(name) {
+                // The next machine of a terminated node's name may have another shape.
+                let is_absent = state
+                    .node_named(name)
+                    .is_none_or(|node| state.is_terminated(node));
+                if is_pool_node_name(&self.name, name) && is_absent {
                     let id = NodeId(state.max_node_id().saturating_add(1));
                     let incarnation = 0;
                     let node = Node::new(id, Arc::clone(template), incarnation, state.time_ms);
@@ -147,17 +152,14 @@ impl PoolTemplates {
         }
     }
 
-    fn forget_nodes(&self, state: &mut State, is_unusable: fn(&State, &Node) -> bool) {
-        // A full stop is the character after the hyphen.
-        let names = format!("{}-", self.name)..format!("{}.", self.name);
-        let ids = state.node_ids.clone();
-        for (name, id) in ids.range(names) {
-            if is_pool_node_name(&self.name, name)
-                && let Some(node) = state.nodes.get(id).cloned()
-                && is_unusable(state, &node)
-            {
-                state.remove_shape(&node.spec);
-                state.node_ids.remove(name);
+    /// Leaves it to the templates what a pool of the site file offers, since its present nodes may be outdated.
+    fn forget_shapes(&self, state: &mut State) {
+        if self.has_up_down_scripts {
+            return;
+        }
+        for shape in state.shapes.clone().keys() {
+            if shape.labels.get(POOL_LABEL) == Some(&self.name) {
+                state.shapes.remove(shape);
             }
         }
     }
