@@ -21,7 +21,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: train test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: train test-distributions test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: prerequisites nextest venv libtorch prometheus
@@ -67,7 +67,7 @@ test: prerequisites ## test the pure cores, and each feature briefly on real pro
 
 # tests/tiers/suites.py defines the suites.
 SUITES         := system
-RELEASE_SUITES := packages frameworks kubernetes storage cloud web-ui trainer traces
+RELEASE_SUITES := packages distributions frameworks kubernetes storage cloud web-ui trainer traces
 
 test-suites: prerequisites ## run the suites of CONTRIBUTING.md in one pool; SUITES="system web-ui"
 	@$(PYTHON) tests/tiers/suites.py filter $(SUITES) > /dev/null
@@ -80,8 +80,9 @@ test-published: ## reproduce published experiments; needs the traces in BERTH_TR
 test-serving: ## fine-tune a real model, serve it with llama.cpp and query it with OpenAI's client; needs 3 GB
 test-storage: ## test object storage against a real S3 server, with faults; needs micromamba
 test-cloud: ## test node pools against moto, an imitation of EC2, with faults; needs micromamba
+test-distributions: ## run the packages on glibc 2.28; BERTH_PACKAGES=target takes those of `make packages`; needs root, rpm, micromamba
 test-upgrade: ## the command lines of earlier releases against today's masters; builds those releases
-test-system test-long test-install test-published test-serving test-storage test-cloud test-upgrade: test-%:
+test-system test-long test-install test-published test-serving test-storage test-cloud test-distributions test-upgrade: test-%:
 	@$(MAKE) test-suites SUITES=$*
 
 test-release: ## test packages, accounts, frameworks, Kubernetes, storage, EC2, web UI, trainer and traces; needs Debian, 3 GB
@@ -174,7 +175,7 @@ page: $(PAGE) ## build the web UI into ui/web/dist, which `berth` embeds; needs 
 picture: $(PAGE) build ## take the README's screenshot of the web UI
 	@$(call NODE,debug) tests/picture.js $(CURDIR)/docs/start/page.png
 
-packages: prerequisites ## build Debian packages into target/debian and a Python wheel into target/wheels
+packages: prerequisites ## build packages for glibc 2.28 and later into target/debian, target/rpm and target/wheels
 	@$(CARGO) xtask packages
 
 # --- The phases of the tiers; each can be made alone. ---
@@ -239,6 +240,7 @@ METADATA := "$${CARGO_TARGET_DIR:-target}"/nextest
 suites-build: nextest $(if $(filter upgrade,$(SUITES)),released-build)
 	@$(CARGO) build --locked --bins --tests
 	@$(if $(filter packages long,$(SUITES)),$(XTASK) tools cargo-deb)
+	@$(if $(BERTH_PACKAGES),,$(if $(filter distributions,$(SUITES)),$(XTASK) packages --profile quick --out "$${CARGO_TARGET_DIR:-target}/quick-packages"))
 	@mkdir -p $(METADATA)
 	@$(CARGO) metadata --locked --format-version 1 --no-deps > $(METADATA)/cargo.json
 	@$(CARGO) nextest list --locked --tests --list-type binaries-only --message-format json > $(METADATA)/binaries.json
@@ -300,6 +302,10 @@ download-system download-upgrade:
 download-packages: prometheus
 	@$(NEED); need systemd-analyze 'apt-get install systemd'; need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
 	@$(call ENVIRONMENTS,apptainer training mpi mpich dask)
+
+download-distributions:
+	@$(NEED); need rpm 'apt-get install rpm'; need ip 'apt-get install iproute2'
+	@$(call ENVIRONMENTS,old-glibc)
 
 download-frameworks: download-storage
 download-frameworks download-long:

@@ -44,6 +44,7 @@ class Suite:
 SUITES = (
     Suite("long", module("long")),
     Suite("install", system_module("packages::installed::from_git")),
+    Suite("distributions", system_module("packages::distributions")),
     Suite("published", f"({module('recorded')} & {module('published')})"),
     Suite("serving", system_module("serving")),
     Suite("upgrade", system_module("upgrade")),

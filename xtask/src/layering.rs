@@ -315,7 +315,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Workspace crates that may depend on anything.
-pub(crate) const UNRESTRICTED: &[&str] = &["berth-tests", "xtask"];
+pub(crate) const UNRESTRICTED: &[&str] = &["berth-tests", "deb-to-rpm", "xtask"];
 
 /// Test-support crates, which any crate may have as development dependencies.
 pub(crate) const TEST_ONLY: &[&str] = &[

@@ -49,8 +49,15 @@ enum XtaskCommand {
         /// Only this one, such as cargo-nextest
         name: Option<String>,
     },
-    /// Debian packages into target/debian, a Python wheel into target/wheels, and how large the programs are
-    Packages,
+    /// Debian packages, RPMs and a Python wheel, and how large the programs are
+    Packages {
+        /// The cargo profile of the binaries
+        #[arg(long, default_value = "dist", value_parser = ["dist", "release", "quick"])]
+        profile: String,
+        /// Where to replace the directories debian, rpm and wheels; by default cargo's target directory
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+    },
     /// Speed and memory of the working tree against a commit: builds both for release, and runs `berth bench` with each in turns
     BenchAgainst {
         /// A hash, a tag or a branch
@@ -99,7 +106,7 @@ fn main() -> ExitCode {
         XtaskCommand::Clippy => steps::run(&[steps::CLIPPY]),
         XtaskCommand::Docs => steps::run(&[steps::DOCS]),
         XtaskCommand::Tools { name } => tools::install(name.as_deref()),
-        XtaskCommand::Packages => packages::build_all(),
+        XtaskCommand::Packages { profile, out } => packages::build_all(&profile, out),
         XtaskCommand::BenchAgainst { commit, rounds } => bench_against::run(&commit, rounds),
         XtaskCommand::Wheel { programs, out } => packages::build_wheel(&programs, &out),
         XtaskCommand::Nemesis { args } => {

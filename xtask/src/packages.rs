@@ -1,4 +1,4 @@
-//! Builds the release artefacts: Debian packages, and a Python wheel that bundles the binaries.
+//! Builds the release artefacts: Debian packages, RPMs, and a Python wheel that bundles the binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,33 +24,42 @@ const DEB_PACKAGE_ARGS: [&[&str]; 4] = [
     &["-p", "berth-cli"],
     &["-p", "berth-cli", "--variant", "slurm"],
 ];
-/// Cargo profile of the packaged binaries.
-const PROFILE: &str = "dist";
+/// The oldest C library that the binaries load with: that of RHEL 8. The packages' `depends` repeat it.
+const GLIBC_VERSION: &str = "2.28";
+/// Zig compiles and links against any version of glibc, whichever the build host has.
+const ZIG_TOOLS: [&str; 2] = ["cargo-zigbuild==0.23.4", "ziglang==0.15.2"];
 /// auditwheel tags a wheel with the system library versions it needs, so that pip refuses it on older systems. It calls
-/// patchelf.
-const WHEEL_TOOLS: [&str; 2] = ["auditwheel==6.8.2", "patchelf==0.19.3.0"];
+/// patchelf. Later versions refuse Python 3.9.
+const WHEEL_TOOLS: [&str; 2] = ["auditwheel==6.4.2", "patchelf==0.19.3.0"];
 
-/// Builds the binaries, the Debian packages and the wheel, and prints the binaries' sizes.
-pub(crate) fn build_all() -> anyhow::Result<()> {
+/// Builds the binaries and all packages, and prints the binaries' sizes.
+pub(crate) fn build_all(profile: &str, out: Option<PathBuf>) -> anyhow::Result<()> {
     let cargo_deb = tools::DEB.ensure_installed()?;
-    let mut build = tools::cargo();
-    build.args(["build", "--locked", "--bins", "--profile", PROFILE]);
-    build.args(BINARIES.iter().flat_map(|(krate, _)| ["-p", krate]));
-    must_succeed(build)?;
+    let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    build_binaries(&triple, profile)?;
 
     let target = tools::target_dir()?;
+    let out = std::path::absolute(out.as_ref().unwrap_or(&target))?;
+    let [debs, rpms, wheels] = ["debian", "rpm", "wheels"].map(|name| out.join(name));
+    for dir in [&debs, &rpms, &wheels] {
+        // Remove the packages of earlier versions.
+        let _ = std::fs::remove_dir_all(dir);
+        std::fs::create_dir_all(dir)?;
+    }
     for package in DEB_PACKAGE_ARGS {
         let mut command = Command::new(&cargo_deb);
         command.current_dir(layering::root());
-        command.args(["deb", "--no-build", "--locked"]);
-        command.args(["--profile", PROFILE]).args(package);
+        command.args(["deb", "--no-build", "--locked", "--compress-type", "gzip"]);
+        command.args(["--profile", profile, "--target", &triple]);
+        command.args(package).arg("--output").arg(&debs);
+        if profile == "quick" {
+            command.arg("--fast");
+        }
         must_succeed(command)?;
     }
+    build_rpms(&debs, &rpms)?;
 
-    let bin_dir = target.join(PROFILE);
-    let wheels = target.join("wheels");
-    // Remove wheels of earlier versions.
-    let _ = std::fs::remove_dir_all(&wheels);
+    let bin_dir = target.join(triple).join(profile);
     build_wheel(&bin_dir, &wheels)?;
     println!("{}", find_wheel(&wheels)?.display());
 
@@ -64,9 +73,33 @@ pub(crate) fn build_all() -> anyhow::Result<()> {
     Ok(())
 }
 
+fn build_binaries(triple: &str, profile: &str) -> anyhow::Result<()> {
+    let python = ensure_venv("zig", &ZIG_TOOLS)?;
+    let dir = python.parent().context("the program is not in a folder")?;
+    let mut build = tools::cargo();
+    build.env("PATH", tools::path_with_prefix(dir)?);
+    build.args(["zigbuild", "--locked", "--bins", "--profile", profile]);
+    build.arg(format!("--target={triple}.{GLIBC_VERSION}"));
+    build.args(BINARIES.iter().flat_map(|(krate, _)| ["-p", krate]));
+    must_succeed(build)
+}
+
+fn build_rpms(debs: &Path, out: &Path) -> anyhow::Result<()> {
+    let mut convert = tools::cargo();
+    convert.args(["run", "--quiet", "--locked", "--bin", "deb-to-rpm", "--"]);
+    convert.arg(out);
+    for entry in std::fs::read_dir(debs)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "deb") {
+            convert.arg(path);
+        }
+    }
+    must_succeed(convert)
+}
+
 /// Builds the Python SDK's wheel, bundling the binaries in `bin_dir`.
 pub(crate) fn build_wheel(bin_dir: &Path, out: &Path) -> anyhow::Result<()> {
-    let python = ensure_venv()?;
+    let python = ensure_venv("wheel", &WHEEL_TOOLS)?;
     let scratch = out.join("unaudited");
     let mut build = Command::new(&python);
     build
@@ -90,12 +123,12 @@ pub(crate) fn build_wheel(bin_dir: &Path, out: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a virtual environment with `WHEEL_TOOLS` on first use, and returns its interpreter.
-fn ensure_venv() -> anyhow::Result<PathBuf> {
-    let venv = layering::root().join(".deps/wheel");
+/// Creates a virtual environment with `requirements` on first use, and returns its interpreter.
+fn ensure_venv(name: &str, requirements: &[&str]) -> anyhow::Result<PathBuf> {
+    let venv = layering::root().join(".deps").join(name);
     let python = venv.join("bin/python");
     // The stamp's name includes the versions, so changing one recreates the environment.
-    let stamp = venv.join(WHEEL_TOOLS.join(","));
+    let stamp = venv.join(requirements.join(","));
     if stamp.exists() {
         return Ok(python);
     }
@@ -107,7 +140,7 @@ fn ensure_venv() -> anyhow::Result<PathBuf> {
     install
         .args(["-m", "pip", "install", "--quiet"])
         .arg("--disable-pip-version-check")
-        .args(WHEEL_TOOLS);
+        .args(requirements);
     must_succeed(install)?;
     std::fs::write(stamp, "")?;
     Ok(python)
