@@ -86,7 +86,7 @@ pub fn warning(job: &JobView) -> Option<String> {
     let id = job.id;
     let text = &job.reason_text;
     match job.reason.as_str() {
-        "IdleGpus" => Some(format!("warning: job {id}: {text}")),
+        "IdleGpus" | "IdleTimeout" => Some(format!("warning: job {id}: {text}")),
         "JobHeldAdmin" => Some(format!(
             "job {id} is held: {text}; `berth release {id}` starts it again, `berth cancel {id}` ends it"
         )),

@@ -176,7 +176,7 @@ impl Client {
 
     /// Fails unless the cluster has reached `version`. A 0.1.0 master would accept any job, and ignore the image, the
     /// hold or any other field that it does not know.
-    async fn require_version(&self, version: u32) -> Result<(), Error> {
+    pub async fn require_version(&self, version: u32) -> Result<(), Error> {
         let is_known = self.version.load(Ordering::Relaxed) >= version;
         if is_known || self.wait_for_version(version).await? >= version {
             return Ok(());

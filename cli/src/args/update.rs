@@ -5,7 +5,7 @@ use berth_types::{NamedDependency, NewTimeLimit};
 use clap::{ArgGroup, Args};
 
 use super::reservation::parse_start_ms;
-use super::values::parse_new_time_limit;
+use super::values::{parse_new_time_limit, parse_time_limit};
 
 /// `berth update`.
 #[derive(Debug, Args)]
@@ -26,6 +26,9 @@ pub(crate) struct UpdateArgs {
     /// The new time limit, such as 12h, +2h or `none`
     #[arg(short, long, group = "change", value_name = "LIMIT", value_parser = parse_new_time_limit)]
     pub(crate) time: Option<NewTimeLimit>,
+    /// Evict and hold the job after this long with neither a connection nor GPU work; or `none`
+    #[arg(long, group = "change", value_name = "DURATION", value_parser = parse_time_limit)]
+    pub(crate) idle_timeout: Option<u64>,
     /// How many elements of an array may run at a time; 0 for no limit
     #[arg(long, group = "change", value_name = "N")]
     pub(crate) array_limit: Option<u32>,

@@ -143,6 +143,7 @@ impl DemoTask {
             key: Some(self.key),
             usage: Some(usage),
             idle_ms: 0,
+            unused_ms: 0,
         })
     }
 

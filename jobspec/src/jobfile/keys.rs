@@ -573,6 +573,12 @@ pub static JOB: &[KeySpec] = &[
         "Allow [spot nodes](../jobs/spot.md), which the cloud may reclaim",
     ),
     key(
+        "idle_timeout",
+        ValueKind::Duration,
+        "none",
+        "Evict and hold the job after this long with neither a connection nor GPU work",
+    ),
+    key(
         "expected",
         ValueKind::Duration,
         "unknown",

@@ -197,6 +197,7 @@ pub(crate) fn read_keys(
         checkpoint: read_checkpoint(&table.table("checkpoint", errors), &paths, errors),
         restart: read_restart(&table.table("restart", errors), errors),
         time_limit_ms: table.duration_ms("time_limit", errors).unwrap_or(0),
+        idle_timeout_ms: table.duration_ms("idle_timeout", errors).unwrap_or(0),
         expected_ms: table.duration_ms("expected", errors).unwrap_or(0),
         grace_ms: table
             .duration_ms("grace", errors)

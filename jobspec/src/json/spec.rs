@@ -66,6 +66,8 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "before_seconds": seconds(signal.before_ms),
         })),
     });
+    value["idle_timeout_seconds"] =
+        json!((spec.idle_timeout_ms > 0).then(|| seconds(spec.idle_timeout_ms)));
     // Set separately, since each key in `json!` counts towards the compiler's macro recursion limit.
     value["pods"] = spec.pods.as_deref().map(pods_value).into();
     value["preemptible"] = spec.preemptible.into();

@@ -140,7 +140,7 @@ fn apply_defaults(
     fill_defaults!(spec, from_launcher, baseline, default;
         queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation,
         array, ends_with, setup, dashboard, share_gpus, service, notify, borrow, preemptible,
-        gradient_compression, accounting, spot,
+        gradient_compression, accounting, spot, idle_timeout_ms,
         checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms,
         checkpoint.copies, checkpoint.watch, checkpoint.resume, checkpoint.from,
         restart.standby, restart.requeue, restart.max_restarts, restart.backoff_ms,

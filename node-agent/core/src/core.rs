@@ -231,6 +231,7 @@ impl AgentCore {
             }
             AgentInput::HostLoad(load) => self.on_host_load(load),
             AgentInput::HostUsage(samples) => self.on_host_usage(samples),
+            AgentInput::Connections(tasks) => self.on_connections(now_ms, &tasks),
             AgentInput::SignalUnhandled(key) => self.on_signal_unhandled(now_ms, key),
             AgentInput::Isolation(isolation) => self.on_isolation(isolation),
             AgentInput::NodeHealth(result) => self.on_node_health(HealthCheck, result),

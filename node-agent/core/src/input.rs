@@ -1,5 +1,6 @@
 //! Events that the I/O shell (the daemon or the simulator) feeds into the core.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_agent_protocol::{Directive, PythonImports, UploadFailure};
@@ -159,6 +160,8 @@ pub enum AgentInput {
     },
     /// The cumulative CPU time and current memory of each task.
     HostUsage(Vec<(TaskKey, HostUsage)>),
+    /// The tasks to whose steps or ports a caller was connected since the previous such input.
+    Connections(BTreeSet<TaskKey>),
     /// Answer to [`AgentEffect::SendLimitSignal`](crate::AgentEffect::SendLimitSignal) if no process has a handler yet.
     SignalUnhandled(TaskKey),
     /// Answer to [`AgentEffect::Probe`](crate::AgentEffect::Probe).

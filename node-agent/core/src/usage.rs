@@ -23,6 +23,10 @@ pub(crate) struct UsageMeter {
     busy_gpus: BTreeSet<u16>,
     /// The highest CPU time and memory sampled so far.
     pub(crate) host: Option<HostUsage>,
+    /// When the task last had a connection, or was first sampled.
+    connected_ms: Option<u64>,
+    /// How long it has had neither a connection nor GPU work; `None` unless it runs and was sampled.
+    unused_ms: Option<u64>,
 }
 
 /// The part of one GPU reading that is attributed to one job.
@@ -73,17 +77,17 @@ impl UsageMeter {
         self.unreported.add(&usage);
     }
 
-    /// Takes the usage since the last report; `None` if there was none.
+    /// Takes the usage since the last report; `None` if there is nothing to report.
     fn take_report(&mut self, key: TaskKey) -> Option<TaskEvent> {
-        let unreported = std::mem::take(&mut self.unreported);
-        if unreported == MeasuredUsage::default() {
+        let mut usage = std::mem::take(&mut self.unreported);
+        if usage != MeasuredUsage::default() {
+            usage.busy_gpus = self.busy_gpus.len() as u32;
+        } else if self.unused_ms.is_none() {
             return None;
         }
         let report = UsageReport {
-            usage: MeasuredUsage {
-                busy_gpus: self.busy_gpus.len() as u32,
-                ..unreported
-            },
+            usage,
+            unused_ms: self.unused_ms.unwrap_or(0),
             idle_ms: self.idle_ms.values().copied().max().unwrap_or(0),
         };
         Some(TaskEvent::Usage(key, Box::new(report)))
@@ -175,6 +179,34 @@ impl AgentCore {
                 }
                 task.meter.host = Some(before.fieldwise_max(sample));
             }
+        }
+    }
+
+    /// Updates how long each task has been unused. A GPU without readings never counts as idle.
+    pub(crate) fn on_connections(&mut self, now_ms: u64, connected: &BTreeSet<TaskKey>) {
+        // Of a job's tasks on one GPU, only the first is metered.
+        let mut gpu_idle_ms = BTreeMap::new();
+        for (key, task) in self.tasks.iter().filter(|(_, task)| task.pid().is_some()) {
+            for (gpu, idle_ms) in &task.meter.idle_ms {
+                gpu_idle_ms.entry((key.job, *gpu)).or_insert(*idle_ms);
+            }
+        }
+        for (key, task) in &mut self.tasks {
+            if task.pid().is_none() {
+                task.meter.unused_ms = None;
+                continue;
+            }
+            // Nobody can connect while the node has no leader, so that time does not count.
+            if connected.contains(key) || !self.registered {
+                task.meter.connected_ms = Some(now_ms);
+            }
+            let connected_ms = *task.meter.connected_ms.get_or_insert(now_ms);
+            let mut unused_ms = now_ms.saturating_sub(connected_ms);
+            for gpu in &task.meta.gpus {
+                let idle_ms = gpu_idle_ms.get(&(key.job, *gpu));
+                unused_ms = unused_ms.min(idle_ms.copied().unwrap_or(0));
+            }
+            task.meter.unused_ms = Some(unused_ms);
         }
     }
 

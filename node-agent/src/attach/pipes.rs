@@ -1,8 +1,9 @@
 //! Pipes: flow-controlled connections from callers to the steps and ports of tasks, multiplexed over the stream to a
 //! master.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use berth_proto::step::{CHUNK_BYTES, WINDOW_BYTES, encode};
 use berth_proto::v1;
@@ -20,6 +21,7 @@ use super::steps::AttachError;
 use super::target::{PipeTarget, TargetLookup};
 
 const MAX_PIPES: usize = 1_024;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct PipeHandle {
@@ -29,6 +31,7 @@ struct PipeHandle {
     credit: Arc<Semaphore>,
     forwarder: AbortHandle,
     is_step: bool,
+    task: Option<TaskKey>,
 }
 
 impl PipeHandle {
@@ -49,6 +52,9 @@ pub(crate) struct PipeTable {
     open: BTreeMap<u64, PipeHandle>,
     /// Serialises the lookups of each task, so that two steps never get the same GPU.
     lookup_locks: BTreeMap<Option<TaskKey>, Weak<Mutex<()>>>,
+    /// The tasks to which a pipe was opened since the last sample.
+    newly_connected: BTreeSet<TaskKey>,
+    sampled_at: Option<Instant>,
 }
 
 type PipeOutbox = mpsc::Sender<v1::AgentMessage>;
@@ -67,7 +73,9 @@ impl PipeTable {
         let id = lookup.request.pipe_id;
         let is_step = matches!(lookup.request.target, Some(v1::open_pipe::Target::Step(_)));
         let is_full = self.open.len() >= MAX_PIPES;
-        let lock = self.lookup_lock(lookup.key());
+        let task = lookup.key();
+        self.newly_connected.extend(task);
+        let lock = self.lookup_lock(task);
         let target = async move {
             let node_error = |text: &str| AttachError::new(v1::PipeError::Node, text);
             if is_full {
@@ -97,8 +105,24 @@ impl PipeTable {
             credit,
             forwarder: forwarder.abort_handle(),
             is_step,
+            task,
         };
         self.open.insert(id, pipe);
+    }
+
+    /// The tasks that have had a pipe since the last sample; `None` until the next one is due.
+    pub(crate) fn sample_connections(&mut self) -> Option<BTreeSet<TaskKey>> {
+        if self
+            .sampled_at
+            .is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL)
+        {
+            return None;
+        }
+        self.sampled_at = Some(Instant::now());
+        self.open.retain(|_, pipe| !pipe.forwarder.is_finished());
+        let mut tasks = std::mem::take(&mut self.newly_connected);
+        tasks.extend(self.open.values().filter_map(|pipe| pipe.task));
+        Some(tasks)
     }
 
     fn lookup_lock(&mut self, key: Option<TaskKey>) -> Arc<Mutex<()>> {

@@ -148,6 +148,9 @@ impl EventLoop {
         self.agent.delete_expired_task_dirs();
         self.agent.outputs.tick();
         self.agent.publish_leader();
+        if let Some(tasks) = self.agent.pipes.sample_connections() {
+            self.agent.push_input(AgentInput::Connections(tasks));
+        }
         self.agent.poll_standbys();
         self.agent.poll_machine();
         self.agent

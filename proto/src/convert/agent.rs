@@ -118,6 +118,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 key: Some(key.into()),
                 usage: Some(report.usage.into()),
                 idle_ms: report.idle_ms,
+                unused_ms: report.unused_ms,
             }),
             TaskEvent::Metrics(key, report) => Kind::Figures(views::encode_metrics(key, report)),
             TaskEvent::Readiness(key, report) => {
@@ -194,6 +195,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 let report = UsageReport {
                     usage: wire.usage.unwrap_or_default().into(),
                     idle_ms: wire.idle_ms,
+                    unused_ms: wire.unused_ms,
                 };
                 Self::Usage(required(wire.key, "usage.key")?, Box::new(report))
             }

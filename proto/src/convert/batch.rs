@@ -37,7 +37,7 @@ convert! {
     }
 }
 
-convert! { AnytimeSettings: From<v1::Amendment> { name, comment, priority } }
+convert! { AnytimeSettings: From<v1::Amendment> { name, comment, priority, idle_timeout_ms } }
 
 /// Indexed by protobuf enum value.
 const ALLOCATION_KINDS: [AllocationKind; 3] = [

@@ -84,6 +84,7 @@ convert! {
         ends_with,
         tasks: omit_default,
         setup, launcher, origin, batch, accounting as booking, pods, dashboard, spot, finish_by_ms,
+        idle_timeout_ms,
     }
     // Release 0.1.0 keeps some settings in labels, so they are sent in both forms and accepted in either.
     encode { labels: value.labels_with_legacy().collect() }

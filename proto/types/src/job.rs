@@ -299,6 +299,9 @@ pub struct JobSpec {
     /// The job's deadline, which decides what is rented for it and never ends it; none if 0.
     #[serde(default)]
     pub finish_by_ms: u64,
+    /// The job is evicted and held after this long with neither a connection nor GPU work; never if 0.
+    #[serde(default)]
+    pub idle_timeout_ms: u64,
 }
 
 impl Default for JobSpec {
@@ -340,6 +343,7 @@ impl Default for JobSpec {
             authorization: None,
             spot: false,
             finish_by_ms: 0,
+            idle_timeout_ms: 0,
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE, RULES_SINCE};
+use crate::cluster_version::{
+    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE, RULES_SINCE,
+};
 use crate::{
     AnytimeSettings, Epoch, IndexRanges, JobUpdate, PreStartSettings, SignalTarget, StepExit,
     StepRecord,
@@ -76,6 +78,10 @@ impl JobChange {
 
     /// The first cluster version that supports this change.
     pub fn min_cluster_version(&self) -> u32 {
+        let anytime = self.as_update().and_then(|update| update.anytime);
+        if anytime.is_some_and(|anytime| anytime.idle_timeout_ms.is_some()) {
+            return RELEASE_0_5;
+        }
         match self {
             JobChange::Update(_) | JobChange::ByAdmin(_) => REQUESTS_SINCE,
             JobChange::Revise(pre_start) if !pre_start.other_queues.is_empty() => REQUESTS_SINCE,

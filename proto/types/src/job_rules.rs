@@ -84,7 +84,11 @@ impl JobSpec {
 
     /// The first cluster version that supports everything in this spec. Older masters would ignore the newer settings.
     pub fn min_cluster_version(&self) -> u32 {
-        if self.has_slices() || self.needs_checkpoint_store() || self.spot || self.finish_by_ms > 0
+        if self.has_slices()
+            || self.needs_checkpoint_store()
+            || self.spot
+            || self.finish_by_ms > 0
+            || self.idle_timeout_ms > 0
         {
             RELEASE_0_5
         } else if self.needs_requests_version() {

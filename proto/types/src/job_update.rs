@@ -101,6 +101,9 @@ pub struct AnytimeSettings {
     pub comment: Option<String>,
     /// Excludes the part that the job's QOS adds.
     pub priority: Option<i32>,
+    /// 0 removes the timeout.
+    #[serde(default)]
+    pub idle_timeout_ms: Option<u64>,
 }
 
 impl AnytimeSettings {
@@ -114,6 +117,9 @@ impl AnytimeSettings {
         }
         if let Some(comment) = &self.comment {
             spec.accounting_mut().comment.clone_from(comment);
+        }
+        if let Some(timeout_ms) = self.idle_timeout_ms {
+            spec.idle_timeout_ms = timeout_ms;
         }
         if let Some(priority) = self.priority {
             // The stored priority includes the QOS's part.

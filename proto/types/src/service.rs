@@ -320,6 +320,7 @@ fn validate_service_job(job: &JobSpec, errors: &mut Vec<ValidationError>) {
     for (is_given, field) in [
         (job.array.is_some(), "array"),
         (job.start_now, "start_now"),
+        (job.idle_timeout_ms > 0, "idle_timeout"),
         (job.starts.one_at_a_time, "one_at_a_time"),
         (job.tasks.allocation, "allocation"),
         (job.tasks.signal.is_some(), "signal"),

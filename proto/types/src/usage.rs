@@ -56,6 +56,9 @@ pub struct UsageReport {
     pub usage: MeasuredUsage,
     /// How long one of the GPUs has gone without running a kernel.
     pub idle_ms: u64,
+    /// How long there has been neither a connection nor a kernel on any GPU; 0 if that is unknown.
+    #[serde(default)]
+    pub unused_ms: u64,
 }
 
 fn ratio(part: u64, whole: u64) -> Option<f64> {

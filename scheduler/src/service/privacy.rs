@@ -289,6 +289,7 @@ fn public_spec(spec: &JobSpec) -> JobSpec {
         restart: spec.restart.clone(),
         time_limit_ms: spec.time_limit_ms,
         expected_ms: spec.expected_ms,
+        idle_timeout_ms: spec.idle_timeout_ms,
         grace_ms: spec.grace_ms,
         share_gpus: spec.share_gpus,
         borrow: spec.borrow,

@@ -229,6 +229,7 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "used_ms",
     "spot",
     "finish_by_ms",
+    "idle_timeout_ms",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same

@@ -168,6 +168,7 @@ impl KeyValueArgs {
         let anytime = AnytimeSettings {
             name: self.take("jobname", 4).or(self.take("name", 2)),
             comment: self.take("comment", 3),
+            idle_timeout_ms: None,
             priority: self
                 .take_parsed("priority", 3, |text| text.parse().ok())?
                 .or(nice.map(i32::saturating_neg)),

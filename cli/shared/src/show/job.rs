@@ -110,8 +110,8 @@ fn node_list(job: &JobView, nodes: impl IntoIterator<Item = NodeId>) -> String {
 /// The node list of a job that holds nodes; otherwise the reason why it does not.
 fn nodes_or_reason(job: &JobView) -> String {
     let nodes = current_nodes(job);
-    // This reason is a warning about a running job, so it is shown beside the nodes.
-    if job.reason == "IdleGpus" {
+    // These reasons are warnings about a running job, so they are shown beside the nodes.
+    if matches!(job.reason.as_str(), "IdleGpus" | "IdleTimeout") {
         return format!("{} ({})", node_list(job, nodes), job.reason);
     }
     if !nodes.is_empty() {

@@ -10,6 +10,7 @@ use berth_client::{Client, Error};
 use berth_job::summary::{display_id, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::{
     AnytimeSettings, DependencyUpdate, ErrorKind, JobDependency, JobFilter, JobId, JobUpdate,
     JobView, NewTimeLimit, PreStartSettings,
@@ -189,8 +190,13 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
         name: args.name,
         comment: args.comment,
         priority: args.priority,
+        idle_timeout_ms: args.idle_timeout,
     };
     let client = context.client()?;
+    if args.idle_timeout.is_some() {
+        // Older masters would ignore the field, and report success.
+        client.require_version(RELEASE_0_5).await?;
+    }
     let mut jobs = Vec::new();
     // `--after ''` gives one entry with an empty name, and clears the dependencies.
     for after in args.after.iter().filter(|after| !after.name.is_empty()) {

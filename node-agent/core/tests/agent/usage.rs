@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use berth_agent_core::{GpuObservation, ObservedProcess};
+use berth_agent_core::{AgentInput, GpuObservation, ObservedProcess};
 use berth_agent_protocol::TaskEvent;
-use berth_types::{GpuDigest, UsageReport};
+use berth_types::{GpuDigest, TaskKey, UsageReport};
 
 use crate::gpus::{agent_with_two_gpus, gpu, observed, on_gpu, process};
 use crate::harness::{TestAgent, events, key};
@@ -70,7 +70,7 @@ fn usage_accumulates_until_requested_and_skips_gaps() {
     assert!(next_usage(&mut agent).is_empty());
 
     // Readings 0 and 500 follow long gaps, so four seconds at 100 W count. Three have a utilisation: 90, 0 and 0 %.
-    let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&1];
+    let UsageReport { usage, idle_ms, .. } = request_usage(&mut agent)[&1];
     assert_eq!(usage.utilisation(), Some(0.3));
     assert_eq!(usage.peak_pct, 90);
     assert_eq!(idle_ms, 2_000);
@@ -114,8 +114,28 @@ fn missing_process_list_allows_sharing_but_attributes_no_memory() {
         agent.run_task(on_gpu(key(job, 1, 0), 0));
         agent.step(gpu(0, unlisted(job)));
     }
-    let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&2];
+    let UsageReport { usage, idle_ms, .. } = request_usage(&mut agent)[&2];
     assert_eq!(usage.shared_sampled_ms, 1_000);
     assert_eq!(usage.gpu_mem_mean_bytes(), None);
     assert_eq!(idle_ms, 0, "a GPU that encodes video is not idle");
+}
+
+#[test]
+fn unused_time_ends_with_a_connection_or_gpu_work() {
+    let mut agent = agent_with_two_gpus();
+    let task = key(1, 1, 0);
+    agent.run_task(on_gpu(task, 0));
+    let sample = |agent: &mut TestAgent, connected: Option<TaskKey>| {
+        agent.step(AgentInput::Connections(connected.into_iter().collect()));
+        request_usage(agent)[&1].unused_ms
+    };
+    sample(&mut agent, None);
+    assert_eq!(sample(&mut agent, None), 0, "its GPU has no readings");
+
+    feed_reading(&mut agent, 0, Some(0), &[]);
+    feed_reading(&mut agent, 3, Some(0), &[]);
+    assert_eq!(sample(&mut agent, None), 3_000);
+    assert_eq!(sample(&mut agent, Some(task)), 0);
+    feed_reading(&mut agent, 4, Some(50), &[]);
+    assert_eq!(sample(&mut agent, None), 0);
 }

@@ -30,7 +30,14 @@ fn record_usage(harness: &mut LearnedHarness, job: JobId, percent: u64, gib: u64
         usage.sampled_ms = SAMPLE_MS;
         usage.busy_ms = busy_ms;
     }
-    let report = (job, record.epoch, UsageReport { usage, idle_ms: 0 });
+    let report = (
+        job,
+        record.epoch,
+        UsageReport {
+            usage,
+            ..UsageReport::default()
+        },
+    );
     harness.cluster.commit(Command::RecordUsage(vec![report]));
 }
 

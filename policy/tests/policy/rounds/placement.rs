@@ -234,7 +234,14 @@ pub(super) fn report_peak_memory(harness: &mut LearnedHarness, job: JobId, gib: 
         ..MeasuredUsage::default()
     };
     let epoch = harness.cluster.state.jobs[&job].epoch;
-    let report = (job, epoch, UsageReport { usage, idle_ms: 0 });
+    let report = (
+        job,
+        epoch,
+        UsageReport {
+            usage,
+            ..UsageReport::default()
+        },
+    );
     harness.cluster.commit(Command::RecordUsage(vec![report]));
 }
 

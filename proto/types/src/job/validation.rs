@@ -37,6 +37,9 @@ impl JobSpec {
         }
         if let Some(pods) = &self.pods {
             pods.collect_errors(self, &mut errors);
+            if self.idle_timeout_ms > 0 {
+                errors.reject("idle_timeout", "not for pods", "drop it");
+            }
         } else if self.has_slices() {
             errors.reject(
                 "slice_milligpu",

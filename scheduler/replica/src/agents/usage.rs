@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_state::command::Command;
 use berth_state::{Job, State};
-use berth_types::{Epoch, JobId, MeasuredUsage, Rank, TaskKey, UsageReport};
+use berth_types::{Epoch, JobId, MeasuredUsage, Rank, TaskKey, TaskPhase, UsageReport};
 
 use super::MAX_TASKS_PER_COMMAND;
 use crate::leader::Leader;
@@ -30,6 +30,7 @@ pub(super) struct AttemptMeter {
 struct LastReport {
     at_ms: u64,
     gpu_idle_ms: u64,
+    unused_ms: u64,
     /// The number of the task's GPUs that were ever busy.
     busy_gpus: u32,
 }
@@ -40,11 +41,11 @@ impl AttemptMeter {
         if self.epoch != job.epoch {
             return None;
         }
-        self.report(now_ms).map(|report| report.usage)
+        self.report(job, now_ms).map(|report| report.usage)
     }
 
     /// The pending usage, with the busy GPUs of all tasks and the longest recent idle time.
-    fn report(&self, now_ms: u64) -> Option<UsageReport> {
+    fn report(&self, job: &Job, now_ms: u64) -> Option<UsageReport> {
         let mut usage = self.pending?;
         // A GPU count does not add up over time, so it comes from each task's last report.
         usage.busy_gpus = 0;
@@ -55,17 +56,43 @@ impl AttemptMeter {
                 idle_ms = task.gpu_idle_ms.max(idle_ms);
             }
         }
-        Some(UsageReport { usage, idle_ms })
+        Some(UsageReport {
+            usage,
+            idle_ms,
+            unused_ms: self.unused_ms(job, now_ms).unwrap_or(0),
+        })
     }
 
-    /// Whether to log the usage now. An attempt is always due from half its queue's idle limit, where its owner is
+    /// How long all live tasks have been unused. `None` without an idle timeout, or if one has no recent report.
+    fn unused_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
+        if job.spec.idle_timeout_ms == 0 {
+            return None;
+        }
+        let mut shortest_ms = None;
+        for task in &job.attempt.as_ref()?.tasks {
+            if matches!(task.phase, TaskPhase::Ended { .. }) {
+                continue;
+            }
+            let last = self.tasks.get(&task.placement.rank)?;
+            if now_ms >= last.at_ms + MAX_REPORT_AGE_MS {
+                return None;
+            }
+            shortest_ms = Some(last.unused_ms.min(shortest_ms.unwrap_or(u64::MAX)));
+        }
+        shortest_ms
+    }
+
+    /// Whether to log the usage now. An attempt is always due from half its idle limit or timeout, where its owner is
     /// warned, until the warning is lifted.
     fn is_due(&self, state: &State, job: &Job, now_ms: u64) -> bool {
         let limits = state.limits_for(&job.spec);
         let limit_ms = limits.map_or(0, |(_, limits)| limits.idle_limit_ms);
         let is_near_limit = |report: UsageReport| report.idle_ms >= limit_ms / 2;
-        let is_idle = limit_ms > 0 && self.report(now_ms).is_some_and(is_near_limit);
+        let is_idle = limit_ms > 0 && self.report(job, now_ms).is_some_and(is_near_limit);
+        let unused_ms = self.unused_ms(job, now_ms);
         is_idle
+            || unused_ms.is_some_and(|ms| ms >= job.spec.idle_timeout_ms / 2)
+            || job.unused_warned_ms.is_some()
             || job.idle_warned_ms.is_some()
             || self.recorded_ms + RECORD_EVERY_MS <= now_ms + SLACK_MS
     }
@@ -75,6 +102,14 @@ impl Leader<'_> {
     pub(super) fn on_usage(&mut self, session: u64, key: TaskKey, report: &UsageReport) {
         let node = self.agents.node_of(session);
         if node.is_none_or(|node| self.state.task_on(node, key).is_none()) {
+            return;
+        }
+        // A report without usage matters only for an idle timeout, and would otherwise fill the log.
+        let has_timeout = self
+            .state
+            .job(key.job)
+            .is_some_and(|job| job.spec.idle_timeout_ms > 0 || job.unused_warned_ms.is_some());
+        if report.usage == MeasuredUsage::default() && !has_timeout {
             return;
         }
         let meter = Arc::make_mut(self.agents.meters.entry(key.job).or_default());
@@ -88,6 +123,7 @@ impl Leader<'_> {
         let last_report = LastReport {
             at_ms: self.now_ms,
             gpu_idle_ms: report.idle_ms,
+            unused_ms: report.unused_ms,
             busy_gpus: report.usage.busy_gpus,
         };
         meter.tasks.insert(key.rank, last_report);
@@ -115,13 +151,15 @@ impl Leader<'_> {
                 && let Some(task) = Arc::make_mut(meter).tasks.get_mut(&key.rank)
             {
                 task.gpu_idle_ms = 0;
+                task.unused_ms = 0;
             }
         }
 
         let mut reports = Vec::new();
         for id in jobs {
             if let Some(meter) = self.agents.meters.get_mut(&id)
-                && let Some(report) = meter.report(self.now_ms)
+                && let Some(job) = self.state.job(id)
+                && let Some(report) = meter.report(job, self.now_ms)
             {
                 let meter = Arc::make_mut(meter);
                 meter.pending = None;

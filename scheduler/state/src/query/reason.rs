@@ -102,6 +102,12 @@ fn attempt_reason(state: &State, job: &Job, phase: &AttemptPhase) -> (&'static s
                 format!("one of its GPUs is idle; its queue evicts it after {limit} of that");
             ("IdleGpus", text)
         }
+        AttemptPhase::Running if job.unused_warned_ms.is_some() && job.spec.idle_timeout_ms > 0 => {
+            let limit = exact_duration(job.spec.idle_timeout_ms);
+            let text =
+                format!("it has no connection or GPU work, and is evicted after {limit} of that");
+            ("IdleTimeout", text)
+        }
         AttemptPhase::Starting if let Some(text) = job.role_wait_text() => ("RoleNotReady", text),
         AttemptPhase::Starting | AttemptPhase::Running => ("", String::new()),
         AttemptPhase::Stopping(end) => stop_reason(state, end),

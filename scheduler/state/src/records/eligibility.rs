@@ -31,7 +31,7 @@ pub enum HoldCause {
     Unmet,
     /// The job keeps asking to be requeued.
     Loop,
-    /// The job left GPUs idle for longer than its queue allows.
+    /// The job left GPUs idle for longer than its queue allows, or reached its own idle timeout.
     Idle,
     /// The job has a running attempt that the restored backup lacks.
     Orphaned,

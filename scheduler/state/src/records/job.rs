@@ -120,6 +120,9 @@ pub struct Job {
     /// When a hold or a dependency last stopped blocking its first start; 0 if none has.
     #[serde(default)]
     pub unblocked_ms: u64,
+    /// As `idle_warned_ms`, for the job's own idle timeout.
+    #[serde(default)]
+    pub unused_warned_ms: Option<u64>,
 }
 
 /// The number of an attempt's live tasks in each phase.
@@ -246,6 +249,7 @@ impl Job {
             task_counts: TaskCounts::default(),
             uncounted_ms: 0,
             idle_warned_ms: None,
+            unused_warned_ms: None,
             service: None,
             replica: None,
             metrics: None,

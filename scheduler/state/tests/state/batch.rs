@@ -22,6 +22,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
         name: Some("other".into()),
         comment: None,
         priority: Some(-1),
+        idle_timeout_ms: None,
     };
     let update = Box::new(JobUpdate {
         anytime: Some(anytime.clone()),

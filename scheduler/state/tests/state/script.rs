@@ -355,6 +355,7 @@ impl LifecycleScript {
             _ => LostNodePolicy::Restart,
         };
         spec.time_limit_ms = args.number("limit", 0);
+        spec.idle_timeout_ms = args.number("idle", 0);
         spec.checkpoint.keep = args.number("keep", 3);
         spec.start_now = args.flag("now");
         if args.flag("speculation") {

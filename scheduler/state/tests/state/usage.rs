@@ -54,7 +54,12 @@ pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
         energy_mj: 1_000_000,
         ..MeasuredUsage::default()
     };
-    Command::RecordUsage(vec![(job, epoch, UsageReport { usage, idle_ms })])
+    let report = UsageReport {
+        usage,
+        idle_ms,
+        unused_ms: idle_ms,
+    };
+    Command::RecordUsage(vec![(job, epoch, report)])
 }
 
 /// Reports that job 1 has succeeded, after five seconds of CPU time.

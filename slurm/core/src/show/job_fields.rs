@@ -147,7 +147,9 @@ impl SlurmRow<'_> {
             "NonZeroExitCode" if signal > 0 => {
                 format!("RaisedSignal:{signal}({})", signal_text(signal))
             }
-            "" | "Completed" | "Cancelled" | "IdleGpus" | EPILOG_REASON => "None".to_owned(),
+            "" | "Completed" | "Cancelled" | "IdleGpus" | "IdleTimeout" | EPILOG_REASON => {
+                "None".to_owned()
+            }
             "Policy" | "Alarm" => "Priority".to_owned(),
             "Image" => "Prolog".to_owned(),
             reason => reason.to_owned(),

@@ -158,6 +158,7 @@ fn clear_attempt_status(job: &mut Job, now: u64) {
     job.lost_tasks.clear();
     job.readiness.clear();
     job.idle_warned_ms = None;
+    job.unused_warned_ms = None;
     if let Some(status) = &mut job.checkpointing {
         status.reset_request();
     }

@@ -1,4 +1,4 @@
-//! Records attempts' measured usage, and enforces queues' limits on idle GPUs.
+//! Records attempts' measured usage, and enforces queues' limits on idle GPUs and jobs' idle timeouts.
 
 use std::sync::Arc;
 
@@ -11,7 +11,52 @@ use berth_types::{
 
 use crate::apply::CommandResult;
 use crate::apply::transition::{Transition, is_running};
-use crate::{HoldCause, JobHold, MAX_ENDED_USAGE};
+use crate::{HoldCause, Job, JobHold, MAX_ENDED_USAGE};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IdleRule {
+    /// Counts while any one GPU is idle.
+    QueueLimit,
+    /// Counts while all GPUs are idle and nobody is connected.
+    JobTimeout,
+}
+
+impl IdleRule {
+    fn warned_ms(self, job: &Job) -> Option<u64> {
+        match self {
+            Self::QueueLimit => job.idle_warned_ms,
+            Self::JobTimeout => job.unused_warned_ms,
+        }
+    }
+
+    fn set_warned_ms(self, job: &mut Job, warned_ms: Option<u64>) {
+        match self {
+            Self::QueueLimit => job.idle_warned_ms = warned_ms,
+            Self::JobTimeout => job.unused_warned_ms = warned_ms,
+        }
+    }
+
+    fn reason(self, queue: &str, idle_ms: u64, limit_ms: u64) -> String {
+        let whole_seconds_ms = idle_ms - idle_ms % 1_000;
+        let idle = exact_duration(whole_seconds_ms);
+        let limit = exact_duration(limit_ms);
+        match self {
+            Self::QueueLimit => format!(
+                "one of its GPUs has been idle for {idle}, and queue {queue} allows {limit}"
+            ),
+            Self::JobTimeout => format!(
+                "it has had no connection or GPU work for {idle}, and its idle_timeout is {limit}"
+            ),
+        }
+    }
+
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::QueueLimit => "it uses all its GPUs",
+            Self::JobTimeout => "it is used",
+        }
+    }
+}
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_usage(
@@ -23,7 +68,8 @@ impl Transition<'_> {
             if attempt.is_some_and(|attempt| attempt.epoch == *epoch) {
                 self.add_usage(*id, &report.usage);
                 self.record_gpu_utilisation(*id, &report.usage);
-                self.enforce_idle_limit(*id, report.idle_ms);
+                self.enforce_idle_limit(*id, IdleRule::QueueLimit, report.idle_ms);
+                self.enforce_idle_limit(*id, IdleRule::JobTimeout, report.unused_ms);
                 self.notify_idle(*id, report.idle_ms);
             }
         }
@@ -101,44 +147,53 @@ impl Transition<'_> {
     }
 
     /// Warns the owner at half of the idle limit, and evicts the job only after they have had the other half to react.
-    fn enforce_idle_limit(&mut self, id: JobId, idle_ms: u64) {
+    fn enforce_idle_limit(&mut self, id: JobId, rule: IdleRule, idle_ms: u64) {
         let Some(job) = self.state.job(id).filter(|job| !job.kind().may_idle()) else {
             return;
         };
-        let (queue, limit_ms) = self
+        let (queue, queue_limit_ms) = self
             .state
             .limits_for(&job.spec)
             .map_or(("", 0), |(name, limits)| (name, limits.idle_limit_ms));
+        let limit_ms = match rule {
+            IdleRule::QueueLimit => queue_limit_ms,
+            IdleRule::JobTimeout => job.spec.idle_timeout_ms,
+        };
         let grace_ms = limit_ms / 2;
         let is_active = job.attempt.as_deref().is_some_and(is_running) && job.fencing.is_none();
         if !is_active || limit_ms == 0 || idle_ms < grace_ms {
-            if job.idle_warned_ms.is_some()
+            if rule.warned_ms(job).is_some()
                 && let Some(job) = self.state.job_mut(id)
             {
-                job.idle_warned_ms = None;
+                rule.set_warned_ms(job, None);
             }
             return;
         }
 
-        let whole_seconds_ms = idle_ms - idle_ms % 1_000;
-        let idle = exact_duration(whole_seconds_ms);
-        let limit = exact_duration(limit_ms);
-        let reason =
-            format!("one of its GPUs has been idle for {idle}, and queue {queue} allows {limit}");
+        let reason = rule.reason(queue, idle_ms, limit_ms);
         let Some(job) = self.state.job_mut(id) else {
             return;
         };
         // A warning at a longer idle time belongs to an earlier idle period.
-        match job.idle_warned_ms.filter(|warned_ms| *warned_ms <= idle_ms) {
+        match rule
+            .warned_ms(job)
+            .filter(|warned_ms| *warned_ms <= idle_ms)
+        {
             None => {
-                job.idle_warned_ms = Some(idle_ms);
+                rule.set_warned_ms(job, Some(idle_ms));
+                let remedy = rule.remedy();
                 let left = exact_duration(grace_ms);
-                let text =
-                    format!("will be evicted in {left} unless it uses all its GPUs: {reason}");
+                let text = format!("will be evicted in {left} unless {remedy}: {reason}");
                 self.job_event("job.idle", id, &text);
+                // `notify_idle` passes on the queue's warning.
+                if rule == IdleRule::JobTimeout
+                    && self.state.job(id).is_some_and(|job| job.parent().is_none())
+                {
+                    self.notify_owner(id, &[NotifyTrigger::Idle], "job.idle", &text);
+                }
             }
             Some(warned_ms) if idle_ms - warned_ms >= grace_ms => {
-                job.idle_warned_ms = None;
+                rule.set_warned_ms(job, None);
                 // Without a hold, the job would only restart and idle again.
                 job.set_hold(JobHold {
                     cause: HoldCause::Idle,

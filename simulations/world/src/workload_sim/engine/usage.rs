@@ -112,7 +112,11 @@ impl SimEngine<'_> {
             busy_gpus: gpus as u32,
             ..gauge.usage(read_ms, reference_bytes, gpu.mem_bytes)
         };
-        Some((job.id, job.epoch, UsageReport { usage, idle_ms: 0 }))
+        let report = UsageReport {
+            usage,
+            ..UsageReport::default()
+        };
+        Some((job.id, job.epoch, report))
     }
 }
 
