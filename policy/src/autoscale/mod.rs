@@ -97,6 +97,8 @@ struct IdleNode {
     is_awaited: bool,
     /// True once those nodes were refused. Further tries do not restart the clock.
     has_waited_in_vain: bool,
+    /// True if a job needs its place below `max_nodes` for another offering.
+    is_blocking: bool,
 }
 
 impl IdleNode {
@@ -106,6 +108,14 @@ impl IdleNode {
 
     fn is_expired(&self, now_ms: u64) -> bool {
         !self.is_awaited && self.expires_ms() <= now_ms
+    }
+
+    /// True if `min_nodes` is no reason to keep the node. The minimum lets jobs start at once, and most cannot use spot.
+    fn is_replaceable(&self, pool: &NodePool) -> bool {
+        let has_on_demand = || pool.offerings.iter().any(|offering| !offering.id.is_spot());
+        pool.min_nodes > 0
+            && pool.offerings.len() > 1
+            && (self.is_blocking || (self.node.spec.admission.spot && has_on_demand()))
     }
 }
 
@@ -176,6 +186,7 @@ impl Autoscale {
                     },
                     is_awaited: false,
                     has_waited_in_vain: false,
+                    is_blocking: false,
                 });
                 self.idle_nodes.insert(*id, idle);
             }
@@ -206,6 +217,7 @@ impl Autoscale {
         self.idle_nodes
             .values()
             .filter(|idle| idle.pool == pool.name)
+            .filter(move |idle| pool.nodes > pool.min_nodes || idle.is_replaceable(pool))
             .map(IdleNode::expires_ms)
     }
 
@@ -226,8 +238,9 @@ impl Autoscale {
         } else {
             let rented = RentalScan::run(&mut demand, &mut self.market, &forecasts);
             self.advice_ms = rented.wake_ms;
-            for id in &rented.blocking {
-                if let Some(idle) = self.idle_nodes.get_mut(id) {
+            for (id, idle) in &mut self.idle_nodes {
+                idle.is_blocking = rented.blocking.contains(id);
+                if idle.is_blocking {
                     idle.timeout_ms = 0;
                 }
             }
@@ -256,9 +269,29 @@ impl Autoscale {
         let idle = self.idle_nodes.iter();
         let unexpired = idle.filter(|(_, idle)| !idle.is_expired(view.now_ms));
         proposal.keep_nodes.extend(unexpired.map(|(id, _)| *id));
-        self.is_scaling_up = !launches.is_empty();
+        self.propose_replacements(view, proposal);
+        self.is_scaling_up = !launches.is_empty() || !proposal.replaced_nodes.is_empty();
         self.propose_pool_sizes(view, launches, proposal);
-        self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
+        let mut interval_ms = self.scan_interval_ms;
+        if !proposal.replaced_nodes.is_empty() {
+            // The launches must come before the leader refills the pool.
+            interval_ms = interval_ms.min(DEFAULT_SCAN_S * 1_000);
+        }
+        self.next_scan_ms = view.now_ms.saturating_add(interval_ms);
+    }
+
+    fn propose_replacements(&self, view: &ClusterSnapshot, proposal: &mut Proposal) {
+        for (id, idle) in &self.idle_nodes {
+            if idle.is_expired(view.now_ms)
+                && !proposal.pools.contains_key(&idle.pool)
+                && view
+                    .pools
+                    .iter()
+                    .any(|pool| pool.name == idle.pool && idle.is_replaceable(pool))
+            {
+                proposal.replaced_nodes.insert(*id);
+            }
+        }
     }
 
     /// Idle nodes above a lowered `max_nodes` do not wait for their timeout.
@@ -353,8 +386,10 @@ impl Autoscale {
         let needs_scan =
             self.is_scaling_up || is_oversized || (!has_scanned && (has_work || has_spot));
         let scan = needs_scan.then_some(self.next_scan_ms);
-        let shrinkable = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
-        let idle = shrinkable.flat_map(|pool| self.idle_expiries_ms(pool));
+        let idle = view
+            .pools
+            .iter()
+            .flat_map(|pool| self.idle_expiries_ms(pool));
         let consolidation = match &self.consolidator {
             Some(consolidator) if has_scanned => consolidator.next_scan_ms,
             // The event behind this round may have freed capacity.

@@ -367,6 +367,7 @@ impl GuardedPolicy {
                 launches: configured.launches,
                 waits_for_spot: configured.waits_for_spot,
                 keep_nodes: configured.keep_nodes,
+                replaced_nodes: configured.replaced_nodes,
                 ..learned
             }
         };

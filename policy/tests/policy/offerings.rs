@@ -377,3 +377,26 @@ fn random_jobs_all_start_in_one_zone_despite_refusals() {
         }
     }
 }
+
+#[test]
+fn minimum_keeps_no_idle_spot_node() {
+    for (offering, replaced) in [(0, 0), (1, 1)] {
+        let mut cloud = CloudFixture::new("fifo");
+        cloud.cluster.pools[0].min_nodes = 1;
+        cloud.add_node(&pool().offerings[offering].id);
+        assert!(cloud.round_after(10).replaced_nodes.is_empty());
+        let plan = cloud.round_after(600);
+        assert_eq!((plan.pools["p"], plan.replaced_nodes.len()), (1, replaced));
+    }
+}
+
+#[test]
+fn minimum_gives_way_to_a_gang_that_needs_the_whole_pool() {
+    let mut cloud = CloudFixture::new("fifo");
+    cloud.cluster.pools[0].min_nodes = 1;
+    cloud.cluster.pools[0].max_nodes = 2;
+    cloud.submit(lab::job(2, 8_000));
+    let small_on_demand = &pool().offerings[4].id;
+    cloud.add_node(small_on_demand);
+    assert_eq!(cloud.round_after(10).replaced_nodes.len(), 1);
+}

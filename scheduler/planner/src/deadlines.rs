@@ -191,13 +191,19 @@ impl<'a> SchedulingRound<'a> {
                     *claimed += 1;
                     charged.push((job, tasks));
                 }
-                ClaimOutcome::MustVacate if self.evictable(job.id).is_some() => {
-                    self.stop_alone(job, plain_eviction(job, URGENT_REASON));
+                ClaimOutcome::MustVacate(jobs) => {
+                    for id in jobs {
+                        if let Some(job) = self.evictable(id) {
+                            self.stop_alone(job, plain_eviction(job, URGENT_REASON));
+                        }
+                    }
                 }
                 _ => {}
             }
             self.replace_exclusions(0, Vec::new());
         }
+        search.collect_room(&mut self.deadlines.claims);
+        self.replace_exclusions(0, Vec::new());
         for (job, tasks) in charged {
             self.queues.release(&job.spec, &tasks);
             self.charge_team_minimum(job, false);

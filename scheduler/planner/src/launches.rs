@@ -29,18 +29,14 @@ impl SchedulingRound<'_> {
             };
             let size = pool.nodes + pool.provisioning;
             let forced = count(&launches);
+            let wanted = self.plan.pools.get(&pool.name).copied().unwrap_or(size);
             let target = match claims.surplus.get(&pool.name) {
                 Some(_) if forced > 0 => size + forced,
                 Some(surplus) => {
-                    // The leader releases any idle nodes that are not kept.
-                    let nodes = self.view.state.nodes.values();
-                    let own = nodes.filter(|node| pool.owns(&node.spec));
-                    self.plan.keep_nodes.extend(own.map(|node| node.id));
-                    self.plan.keep_nodes.retain(|node| !surplus.contains(node));
-                    size.saturating_sub(u32::try_from(surplus.len()).unwrap_or(u32::MAX))
+                    let released = u32::try_from(surplus.len()).unwrap_or(u32::MAX);
+                    wanted.min(size.saturating_sub(released))
                 }
                 None if claims.awaited.contains(&pool.name) || count(&overruled) > 0 => {
-                    let wanted = self.plan.pools.get(&pool.name).copied().unwrap_or(size);
                     wanted.saturating_sub(count(&overruled)).max(size) + forced
                 }
                 None => continue,
@@ -48,7 +44,13 @@ impl SchedulingRound<'_> {
             let target = target.min(pool.max_nodes).max(pool.min_nodes);
             self.plan.pools.insert(pool.name.clone(), target);
         }
+        for node in claims.surplus.values().flatten() {
+            self.plan.keep_nodes.remove(node);
+            self.plan.replaced_nodes.insert(*node);
+        }
         self.plan.keep_nodes.extend(claims.held);
+        let kept = &self.plan.keep_nodes;
+        self.plan.replaced_nodes.retain(|node| !kept.contains(node));
         launches.extend(allowed);
         plan_launches(self.view, &launches, &mut self.plan);
     }

@@ -176,6 +176,8 @@ pub struct Plan {
     pub launches: Vec<LaunchRequest>,
     /// Idle nodes that must not be scaled down.
     pub keep_nodes: BTreeSet<NodeId>,
+    /// See [`Proposal::replaced_nodes`]. They count towards a lower target.
+    pub replaced_nodes: BTreeSet<NodeId>,
     /// The guard's verdict, if the learned policy was consulted.
     pub verdict: Option<Box<GuardVerdict>>,
     /// Changes to the policy's learned state since the last export. `None` if the policy does not learn or export is

@@ -166,6 +166,8 @@ pub struct Proposal {
     pub waits_for_spot: BTreeMap<JobId, String>,
     /// Idle nodes to keep when their pool shrinks, such as those waiting for the other nodes of a gang.
     pub keep_nodes: BTreeSet<NodeId>,
+    /// Idle nodes to give back even below `min_nodes`, so that nodes of another offering can take their place.
+    pub replaced_nodes: BTreeSet<NodeId>,
     /// When the policy wants another round even if nothing happens.
     pub wake_ms: Option<u64>,
     /// The guard's verdict, if the learned policy was consulted.

@@ -356,6 +356,9 @@ impl<'a> SchedulingRound<'a> {
             self.plan.pools.insert(name.clone(), target);
         }
         self.plan.keep_nodes.clone_from(&proposal.keep_nodes);
+        self.plan
+            .replaced_nodes
+            .clone_from(&proposal.replaced_nodes);
         self.add_launches(&proposal.launches);
         let Some(mut wake_ms) = proposal.wake_ms.filter(|&at_ms| at_ms > self.view.now_ms) else {
             return;

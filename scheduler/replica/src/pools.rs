@@ -130,6 +130,8 @@ struct ManagedPool {
     size_seen_by_policy: u32,
     /// The size to grow to without launch requests.
     target: u32,
+    /// Until then, the pool grows only by launch requests.
+    refill_from_ms: u64,
     queued: Vec<QueuedLaunch>,
     /// By launch key.
     launches: BTreeMap<String, OpenLaunch>,
@@ -198,7 +200,16 @@ impl PoolManager {
 
     pub(super) fn can_shrink(&self) -> bool {
         let mut pools = self.by_name.values();
-        pools.any(|pool| pool.instances.len() > pool.status.spec.min_nodes as usize)
+        pools.any(|pool| {
+            // `min_nodes` keeps no idle spot node.
+            let has_spot = pool.templates.keys().any(|offering| offering.is_spot());
+            let kept = if has_spot {
+                0
+            } else {
+                pool.status.spec.min_nodes
+            };
+            pool.instances.len() > kept as usize
+        })
     }
 
     /// The nodes of the watched instances in these phases.

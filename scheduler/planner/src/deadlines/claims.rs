@@ -2,6 +2,8 @@
 //!
 //! Nothing is remembered between rounds. Each round claims the same nodes again, so any leader continues.
 
+mod room;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -29,11 +31,17 @@ pub(crate) struct NodeClaims {
     pub(crate) awaited: BTreeSet<String>,
 }
 
+impl NodeClaims {
+    fn is_surplus(&self, node: NodeId) -> bool {
+        self.surplus.values().any(|nodes| nodes.contains(&node))
+    }
+}
+
 pub(super) enum ClaimOutcome {
     /// With the job's placement on present and future nodes.
     Claimed(Vec<TaskPlacement>),
-    /// The job's own spot nodes fill the pool.
-    MustVacate,
+    /// The spot nodes of these urgent jobs fill the pool.
+    MustVacate(BTreeSet<JobId>),
     Blocked,
 }
 
@@ -44,6 +52,10 @@ pub(super) struct ClaimSearch<'a> {
     supplies: Vec<OfferingSupply<'a>>,
     /// Nodes that were idle until this round started a job there.
     taken: Vec<NodeId>,
+    /// The part of each pool's headroom that earlier jobs count on.
+    promised: BTreeMap<&'a str, u32>,
+    /// The jobs for which their pool has no room before others end.
+    blocked: Vec<(&'a Job, ClaimOption)>,
 }
 
 /// The idle, booting and possible nodes of an on-demand offering.
@@ -76,6 +88,8 @@ impl<'a> ClaimSearch<'a> {
             precedence,
             supplies: Vec::new(),
             taken: Vec::new(),
+            promised: BTreeMap::new(),
+            blocked: Vec::new(),
         }
     }
 
@@ -85,23 +99,21 @@ impl<'a> ClaimSearch<'a> {
 
     pub(super) fn claim(
         &mut self,
-        job: &Job,
+        job: &'a Job,
         sizes: &[u32],
         claims: &mut NodeClaims,
     ) -> ClaimOutcome {
-        let state = &self.view.state;
         let Some(option) = self.best_option(job, sizes, claims) else {
             return ClaimOutcome::Blocked;
         };
-        let nodes: BTreeSet<NodeId> = option.tasks.iter().map(|task| task.node).collect();
-        claims
-            .held
-            .extend(nodes.iter().filter(|id| state.nodes.contains_key(id)));
-        let pool = self.supplies[option.supply].pool;
         if option.excess > 0 {
-            return self.make_room(job, pool, option.excess as usize, claims);
+            return self.make_room(job, option, claims);
         }
+        self.promise(&option, claims);
 
+        let state = &self.view.state;
+        let nodes: BTreeSet<NodeId> = option.tasks.iter().map(|task| task.node).collect();
+        let pool = self.supplies[option.supply].pool;
         let supply = &mut self.supplies[option.supply];
         let groups = &state.next_spec(job).groups;
         supply
@@ -124,6 +136,17 @@ impl<'a> ClaimSearch<'a> {
         ClaimOutcome::Claimed(option.tasks)
     }
 
+    /// Keeps other jobs from the idle nodes and the headroom that an option uses.
+    fn promise(&mut self, option: &ClaimOption, claims: &mut NodeClaims) {
+        let pool = self.supplies[option.supply].pool;
+        *self.promised.entry(&pool.name).or_default() += option.count - option.excess;
+        for task in &option.tasks {
+            if self.view.state.nodes.contains_key(&task.node) && !claims.is_surplus(task.node) {
+                claims.held.insert(task.node);
+            }
+        }
+    }
+
     fn best_option(
         &mut self,
         job: &Job,
@@ -143,26 +166,25 @@ impl<'a> ClaimSearch<'a> {
                 }
             }
         }
+        let surplus: Vec<NodeId> = claims.surplus.values().flatten().copied().collect();
         let mut options = Vec::new();
         for (index, supply) in self.supplies.iter_mut().enumerate() {
             supply.close_contested(job, self.precedence);
             supply.capacity.set_closed(&self.taken, true);
-            let Some(tasks) = supply.place(view, job, sizes) else {
+            supply.capacity.set_closed(&surplus, true);
+            let promised = self.promised.get(supply.pool.name.as_str()).copied();
+            let headroom = supply.pool.headroom().saturating_sub(promised.unwrap_or(0));
+            let Some(tasks) = supply.place(view, job, sizes, headroom) else {
                 continue;
             };
             let mut new: BTreeSet<NodeId> = tasks.iter().map(|task| task.node).collect();
             new.retain(|id| supply.unlaunched.binary_search(id).is_ok());
             let count = u32::try_from(new.len()).unwrap_or(u32::MAX);
-            let earlier = claims
-                .launches
-                .iter()
-                .filter(|launch| launch.pool == supply.pool.name);
-            let launched: u32 = earlier.map(|launch| launch.count).sum();
             options.push(ClaimOption {
                 supply: index,
                 tasks,
                 count,
-                excess: (launched + count).saturating_sub(supply.pool.headroom()),
+                excess: count.saturating_sub(headroom),
                 price: f64::from(count) * supply.offering.price_per_hour.unwrap_or(f64::MAX),
             });
         }
@@ -173,43 +195,6 @@ impl<'a> ClaimSearch<'a> {
                 .then(by_price)
                 .then(a.count.cmp(&b.count))
         })
-    }
-
-    /// Gives back idle nodes that are of no use to the job. No other job is evicted.
-    fn make_room(
-        &self,
-        job: &Job,
-        pool: &NodePool,
-        excess: usize,
-        claims: &mut NodeClaims,
-    ) -> ClaimOutcome {
-        if ((pool.nodes + pool.provisioning).saturating_sub(pool.min_nodes) as usize) < excess {
-            return ClaimOutcome::Blocked;
-        }
-        // Even an empty entry keeps the policy from filling the room that there is.
-        let surplus = claims.surplus.entry(pool.name.clone()).or_default();
-        let mut idle = Vec::new();
-        let mut own = 0;
-        for node in self.view.state.nodes.values() {
-            if !node.is_schedulable()
-                || !pool.owns(&node.spec)
-                || self.taken.contains(&node.id)
-                || !self.precedence.goes_first(job, &node.spec)
-            {
-                continue;
-            }
-            if node.is_idle() && !claims.held.contains(&node.id) && !surplus.contains(&node.id) {
-                idle.push(node.id);
-            } else if node.jobs.keys().eq([&job.id]) {
-                own += 1;
-            }
-        }
-        surplus.extend(idle.iter().take(excess));
-        if idle.len() < excess && excess <= idle.len() + own {
-            ClaimOutcome::MustVacate
-        } else {
-            ClaimOutcome::Blocked
-        }
     }
 }
 
@@ -265,12 +250,13 @@ impl<'a> OfferingSupply<'a> {
         }
     }
 
-    /// Places the job, without a launch if possible.
+    /// Places the job, if possible without a launch, or else with at most `headroom` new nodes.
     fn place(
         &mut self,
         view: &ClusterSnapshot,
         job: &Job,
         sizes: &[u32],
+        headroom: u32,
     ) -> Option<Vec<TaskPlacement>> {
         let spec = view.state.next_spec(job);
         let capacity = &mut self.capacity;
@@ -280,10 +266,15 @@ impl<'a> OfferingSupply<'a> {
         let shape = shapes.intern(spec, capacity);
         let shape = shapes.get(shape);
 
-        capacity.set_closed(&self.unlaunched, true);
-        let found = place(capacity, shape, sizes, BackfillMask::ALL, &mut 0);
-        capacity.set_closed(&self.unlaunched, false);
-        let found = found.or_else(|| place(capacity, shape, sizes, BackfillMask::ALL, &mut 0))?;
-        Some(found.tasks)
+        for allowed in [0, headroom as usize, usize::MAX] {
+            let closed = self.unlaunched.get(allowed..).unwrap_or_default();
+            capacity.set_closed(closed, true);
+            let found = place(capacity, shape, sizes, BackfillMask::ALL, &mut 0);
+            capacity.set_closed(closed, false);
+            if let Some(found) = found {
+                return Some(found.tasks);
+            }
+        }
+        None
     }
 }

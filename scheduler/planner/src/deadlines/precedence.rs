@@ -79,6 +79,12 @@ impl<'a> NodePrecedence<'a> {
         })
     }
 
+    pub(super) fn is_urgent_for(&self, job: JobId, user: &str) -> bool {
+        self.urgent_users
+            .get(&job)
+            .is_some_and(|owner| *owner == user)
+    }
+
     /// The rented nodes on which the job must wait for its turn.
     pub(super) fn contested_nodes(&self, job: &Job) -> Vec<NodeId> {
         let rented = self

@@ -472,3 +472,74 @@ fn pool_state_is_the_reason_in_plans_and_in_why() {
         assert!(why.text.starts_with("pool p "), "{}", why.text);
     }
 }
+
+#[test]
+fn node_that_makes_room_for_one_urgent_job_is_not_held_for_another() {
+    let mut cluster = cluster(2);
+    let mut refused = offering("b", OnDemand);
+    refused.unavailable_until_ms = u64::MAX;
+    cluster.pools[0].offerings.push(refused);
+    let gang = cluster.submit(deadline_job(2, 2_000)).unwrap();
+    cluster.submit(deadline_job(1, 2_000)).unwrap();
+    add_node(&mut cluster, "b", OnDemand);
+    use_up_slack(&mut cluster, gang);
+    let plan = cluster.plan_all();
+    assert_eq!(plan.replaced_nodes, BTreeSet::from([NodeId(1)]));
+    assert!(plan.keep_nodes.is_empty() && plan.launches.is_empty());
+}
+
+#[test]
+fn urgent_jobs_leave_their_shared_spot_node_in_a_pool_of_fixed_size() {
+    let mut cluster = cluster(1);
+    cluster.pools[0].min_nodes = 1;
+    add_node(&mut cluster, "a", Spot);
+    let job = cluster.submit(deadline_job(1, 1_000)).unwrap();
+    cluster.submit(deadline_job(1, 1_000)).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    use_up_slack(&mut cluster, job);
+    let plan = cluster.plan_all();
+    assert_eq!(plan.stats.evictions, 2);
+    cluster.apply_and_run(&plan);
+    cluster.finish_evictions();
+    assert_eq!(
+        cluster.plan_all().replaced_nodes,
+        BTreeSet::from([NodeId(1)])
+    );
+}
+
+#[test]
+fn urgent_job_stays_on_a_node_that_its_checkpoint_keeps_in_the_pool() {
+    let mut cluster = cluster(1);
+    add_node(&mut cluster, "a", Spot);
+    let mut spec = deadline_job(1, 2_000);
+    spec.checkpoint.dir.clear();
+    let job = cluster.submit(spec).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    cluster.report_checkpoint(job);
+    let key = cluster.state.jobs[&job].checkpoints[0].key(job);
+    let copies = berth_state::CheckpointCopies {
+        origin: Some(NodeId(1)),
+        nodes: Default::default(),
+    };
+    cluster.state.checkpoint_copies.insert(key, copies);
+    use_up_slack(&mut cluster, job);
+    assert_eq!(cluster.plan_all().stats.evictions, 0);
+}
+
+#[test]
+fn urgent_jobs_of_two_users_do_not_keep_a_node_that_neither_may_use() {
+    let mut cluster = cluster(1);
+    add_node(&mut cluster, "a", Spot);
+    let job = cluster.submit(deadline_job(1, 2_000)).unwrap();
+    let rival = JobSpec {
+        user: "rival".into(),
+        ..deadline_job(1, 2_000)
+    };
+    cluster.submit(rival).unwrap();
+    use_up_slack(&mut cluster, job);
+    let plan = cluster.plan(&Proposal {
+        pools: [("p".into(), 0)].into(),
+        ..Proposal::default()
+    });
+    assert_eq!((plan.pools["p"], plan.keep_nodes.len()), (0, 0));
+}

@@ -15,6 +15,8 @@ use super::{ManagedPool, PoolContext};
 
 /// A launch waits this long for room, and is then left to the policy again.
 const MAX_QUEUED_MS: u64 = 300_000;
+/// The place of a replaced node stays free for this long, for the launch that needs it.
+const REFILL_DELAY_MS: u64 = 60_000;
 /// Bounds the work and the calls of one tick.
 const MAX_LAUNCHES_PER_TICK: usize = 64;
 
@@ -41,6 +43,14 @@ impl ManagedPool {
         let Some(&target) = plan.pools.get(&self.name) else {
             return;
         };
+        if cx.may_remove && !plan.replaced_nodes.is_empty() {
+            let serving = self.serving(cx.state).into_iter();
+            let replaced = serving.filter(|node| plan.replaced_nodes.contains(&node.id));
+            for node in nodes_to_release(cx.state, replaced, keep, u32::MAX) {
+                self.retire(cx, node);
+                self.refill_from_ms = cx.now_ms + REFILL_DELAY_MS;
+            }
+        }
         let max_nodes = self.status.spec.max_nodes;
         let seen = self.size_seen_by_policy;
         let mut size = self.members(cx.state, cx.now_ms).size();
@@ -142,7 +152,7 @@ impl ManagedPool {
         let spec = &self.status.spec;
         let target = self.target.min(spec.max_nodes).max(spec.min_nodes);
         let shortfall = target.saturating_sub(members.size());
-        if shortfall > 0 {
+        if shortfall > 0 && self.refill_from_ms <= cx.now_ms {
             let reused = self.reuse(cx, &members, None, shortfall);
             self.enqueue_single_nodes(cx, (shortfall - reused).min(self.headroom(&members)));
         }

@@ -97,6 +97,8 @@ pub(crate) struct ReplicaCluster {
     pub(crate) observations: Arc<[CapacityObservation]>,
     /// Launches for the policy's next plan.
     pub(crate) pool_launches: Vec<LaunchRequest>,
+    /// Nodes that the policy's next plan replaces.
+    pub(crate) replaced_nodes: BTreeSet<berth_types::NodeId>,
     /// Calls to pools' providers, oldest first.
     pub(crate) provider_calls: Vec<PoolCall>,
     /// Unanswered requests to object stores.
@@ -367,6 +369,7 @@ impl ReplicaCluster {
         let mut plan = berth_planner::decide(&mut FifoPolicy, view, &PlanLimits::default());
         plan.pools.clone_from(&self.pool_targets);
         plan.launches = std::mem::take(&mut self.pool_launches);
+        plan.replaced_nodes = std::mem::take(&mut self.replaced_nodes);
         for launch in &plan.launches {
             let pool = view
                 .pools

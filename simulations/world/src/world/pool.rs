@@ -54,6 +54,7 @@ pub(super) fn injected_error(kind: ProviderErrorKind) -> ProviderError {
 pub(super) fn set_target(plan: &mut Plan, target: u32) {
     plan.launches.clear();
     plan.keep_nodes.clear();
+    plan.replaced_nodes.clear();
     plan.pools.insert(POOL_NAME.to_owned(), target);
 }
 

@@ -503,3 +503,21 @@ fn removed_pool_is_listed_before_it_is_forgotten() {
     assert_eq!(cloud.instances[0].state, InstanceState::Terminated);
     assert!(cloud.cluster.state().pool("big").is_none());
 }
+
+#[test]
+fn replaced_node_goes_below_the_minimum_which_is_refilled_later() {
+    let mut cloud = CloudFixture::start(spec(1));
+    cloud.advance(3_000);
+    cloud.join("big-0");
+    cloud.advance(LISTING_MS);
+    cloud.cluster.pool_targets.insert("big".into(), 1);
+    cloud.cluster.replaced_nodes.insert(NodeId(1));
+    cloud.cluster.submit(gang(4));
+    cloud.advance(LISTING_MS);
+    assert_eq!(
+        (cloud.cluster.policy_pools[0].nodes, cloud.launches.len()),
+        (0, 1)
+    );
+    cloud.advance(60_000);
+    assert_eq!(cloud.launches.len(), 2);
+}

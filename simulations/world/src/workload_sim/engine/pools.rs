@@ -211,6 +211,7 @@ impl SimEngine<'_> {
         targets: &BTreeMap<String, u32>,
         launches: &[LaunchRequest],
         keep: &BTreeSet<NodeId>,
+        replaced: &BTreeSet<NodeId>,
         now_ms: u64,
     ) -> Result<bool, WorkloadSimError> {
         if !self.pools.is_elastic {
@@ -226,6 +227,9 @@ impl SimEngine<'_> {
             changed |= self.launch(request, now_ms)?;
         }
         for pool in 0..self.pools.states.len() {
+            if !replaced.is_empty() {
+                changed |= self.end_replaced(pool, replaced, now_ms)?;
+            }
             let state = &self.pools.states[pool];
             let Some(target) = state.target else { continue };
             if state.provisioned < target && state.rentals.has_offerings() {

@@ -49,9 +49,10 @@ impl SimEngine<'_> {
             let targets = std::mem::take(&mut plan.pools);
             let launches = std::mem::take(&mut plan.launches);
             let keep = std::mem::take(&mut plan.keep_nodes);
+            let replaced = std::mem::take(&mut plan.replaced_nodes);
             self.apply_verdict(plan.verdict.take(), now_ms)?;
             let mut changed = self.apply_plan(plan, now_ms)?;
-            changed |= self.resize_pools(&targets, &launches, &keep, now_ms)?;
+            changed |= self.resize_pools(&targets, &launches, &keep, &replaced, now_ms)?;
             if changed {
                 self.idle_rounds = 0;
             }

@@ -1,6 +1,6 @@
 //! Plays the provider and the leader for pools with offerings: launches, probes, refusals, reclaims and bills.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_planner::policy::{
@@ -249,6 +249,28 @@ impl SimEngine<'_> {
         if let Some(target) = &mut self.pools.states[pool].target {
             *target = target.saturating_sub(count).max(min_nodes);
         }
+    }
+
+    /// Gives back idle nodes, and leaves their places to the next plan. Returns whether there were any.
+    pub(super) fn end_replaced(
+        &mut self,
+        pool: usize,
+        replaced: &BTreeSet<NodeId>,
+        now_ms: u64,
+    ) -> Result<bool, WorkloadSimError> {
+        let mut changed = false;
+        for node in Vec::from_iter(self.pools.states[pool].rentals.instances.keys().copied()) {
+            if let Some(id) = self.nodes.id(node)
+                && replaced.contains(&id)
+                && self.log.state.nodes[&id].is_idle()
+            {
+                self.end_instance(node, now_ms)?;
+                let state = &mut self.pools.states[pool];
+                state.target = state.target.map(|target| target.min(state.provisioned));
+                changed = true;
+            }
+        }
+        Ok(changed)
     }
 
     /// Adds the nodes that no launch accounts for.
