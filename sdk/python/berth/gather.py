@@ -99,7 +99,8 @@ class Gatherer:
         # When another node was last seen to run, or was waited for.
         self._awaited_at = 0.0
         self._listed_at = 0.0
-        self._has_warned = False
+        self._late_seconds = 0.0
+        self._warnings: set[str] = set()
 
     def _shares_directory(self, journal: str) -> bool:
         """Exactly the tasks that share the files share the journals."""
@@ -114,6 +115,8 @@ class Gatherer:
 
     def look(self, there: list[Found]) -> None:
         """Notes what has changed."""
+        if self.roster.absent:
+            self._late_seconds = time.monotonic() - self._started_at
         if self.is_needed:
             self._files.look(there)
 
@@ -163,7 +166,7 @@ class Gatherer:
             if any(file.node for file in files.values()):
                 sizes.setdefault(_kind(min(files)), []).append(len(files))
         if listing.absent:
-            self._check_absent(spread)
+            self._check_absent(spread, families)
         counts = dict(list(self._counts.items())[-MAX_KINDS:])
         counts.update((kind, {self._size: min(lengths)}) for kind, lengths in sizes.items())
         times = {name: file.version.modified_ns for name, file in remote.items()}
@@ -221,13 +224,24 @@ class Gatherer:
     def _absence(self) -> str:
         return f"{self._listing.absent} of the other nodes have not reached UDP port {os.environ['MASTER_PORT']} of rank 0, or accept no TCP"
 
-    def _check_absent(self, spread: set[str]) -> None:
-        """Rank 0 may be the only writer behind a firewall, but not if other nodes have written files of the kinds `spread`."""
-        if any(not kind.endswith((*_OPTIONAL, ".distcp")) for kind in spread):
-            raise Incomplete(self._absence)
-        if not self._has_warned:
-            self._has_warned = True
-            snapshot.say(f"checkpoint.watch: {self._absence}, so files on their disks are in no checkpoint")
+    def _check_absent(self, spread: set[str], families: dict[str, dict[str, _File]]) -> None:
+        """Rank 0 may be the only writer behind a firewall, unless names have ranks, or other nodes have written the kinds `spread`."""
+        doubtful = [kind for kind in spread if not kind.endswith((*_OPTIONAL, ".distcp"))]
+        has_all_ranks = any(1 < self._processes <= len(files) and _has_ranks(files) for files in families.values())
+        if not has_all_ranks:
+            for key, files in families.items():
+                is_vouched_for = key.endswith(".distcp") and str(Path(key).with_name(".metadata")) in self._listing.files
+                if _has_ranks(files) and not key.endswith(_OPTIONAL) and not is_vouched_for:
+                    doubtful.append(key)
+        if doubtful:
+            self._warn("no checkpoint with ranks' files is registered; open the ports or, if only rank 0 saves, leave the rank out of the name")
+            raise Incomplete(f"{self._absence}, and may have some of the files {min(doubtful)}")
+        self._warn("files on their disks are in no checkpoint")
+
+    def _warn(self, consequence: str) -> None:
+        if consequence not in self._warnings:
+            self._warnings.add(consequence)
+            snapshot.say(f"checkpoint.watch: {self._absence}, so {consequence}")
 
     def _check_family(self, key: str, files: dict[str, _File]) -> None:
         name = min(files)
@@ -239,12 +253,24 @@ class Gatherer:
         # `.metadata` vouches for its shards, which `async_save` writes at any step.
         if name.endswith(".distcp") or not any(file.node for file in files.values()):
             return
-        if self._listing.is_final:
-            known = files.keys() & self._registered.keys()
-            if 0 < sum(map(self._is_registered, known)) < len(known):
-                raise Incomplete(f"only some ranks have written their files {key} again")
-        elif not _are_of_one_save(list(files.values())):
+        known = files.keys() & self._registered.keys()
+        if 0 < sum(map(self._is_registered, known)) < len(known):
+            raise Incomplete(f"only some ranks have written their files {key} again")
+        if not self._listing.is_final and (self._is_rank_ahead(files) or not _are_of_one_save(list(files.values()))):
             raise Incomplete(f"the files {key} of different ranks may be of different saves; put the step into their names")
+
+    def _is_rank_ahead(self, files: dict[str, _File]) -> bool:
+        """True if no steps are counted, and some ranks have saved once since the last checkpoint, and others more often.
+
+        Higher counts are not compared: one save that a node has not seen would then prevent all later checkpoints.
+        """
+        if all(file.version.most_steps is not None for file in files.values()):
+            return False
+        once = 0
+        for name, file in files.items():
+            known = self._registered.get(name)
+            once += file.version.previous_ns == (known.version.modified_ns if known else 0)
+        return 0 < once < len(files)
 
     def _await_first_save(self, key: str, files: dict[str, _File]) -> None:
         """Nothing tells yet how many ranks write such a file."""
@@ -269,7 +295,9 @@ class Gatherer:
         if any(answer["failed"] for answer in listing.answers.values()):
             raise Incomplete(f"a program has failed that may have had to write one of the files {key}")
         may_write = not listing.is_final or listing.absent and not is_stopping()
-        if may_write and time.monotonic() - self._first_seen.get(kind, 0) < FIRST_SAVE_SECONDS:
+        # A node that has started late saves as much later.
+        patience = FIRST_SAVE_SECONDS + (0 if listing.absent else self._late_seconds)
+        if may_write and time.monotonic() - self._first_seen.get(kind, 0) < patience:
             self._awaited_at = time.monotonic()
             raise Incomplete(f"other ranks may yet write their files {key}")
 
@@ -323,6 +351,12 @@ def _checked(peer: Peer, answer: Json | None) -> Json:
     if "error" in answer:
         raise OSError(f"on {peer}: {answer['error']}")
     return answer
+
+
+def _has_ranks(files: dict[str, _File]) -> bool:
+    """True if a family's numbers may be ranks. A full set such as `model-00001-of-00002` needs no other file."""
+    total = re.search(r"\d-of-(\d+)", min(files))
+    return is_per_rank(min(files)) and not (total and int(total[1]) == len(files))
 
 
 def _are_of_one_save(files: list[_File]) -> bool:

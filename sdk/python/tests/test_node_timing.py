@@ -72,11 +72,38 @@ class NodeTimingTest(NodesTest):
         self.assertEqual(self.registered(first), {"model.pt": "1"})
         self.assertEqual((first.process.wait(DEADLINE), first.log.read_text()), (0, ""))
 
+    def test_file_of_a_rank_waits_for_a_node_that_counts_as_unreachable(self) -> None:
+        first, second = self.start_without(1)
+        first.save("rank_0.pt", 1)
+        deadline = time.monotonic() + 2 * DEADLINE
+        while "no checkpoint with ranks' files is registered" not in first.log.read_text():
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.05)
+        self.assert_no_report()
+        finish(second, "rank_1.pt")
+        self.assertEqual(self.registered(first, second), BOTH)
+
+    def test_lagging_rank_is_not_mixed_with_the_next_save(self) -> None:
+        first, second = self.start("*.pt")
+        first.save("rank_0.pt", 0)
+        second.run("time.sleep(6); save('rank_1.pt', 0)")
+        self.registered(first, second)
+        first.save("rank_0.pt", 1)
+        self.assert_no_report()
+        second.run("time.sleep(1); busy = open('rank_1.pt', 'a'); save('rank_1.pt', 1)")
+        first.save("rank_0.pt", 2)
+        second.run("busy.close()")
+        self.assert_no_report()
+        for node, name in zip(self.nodes, BOTH):
+            node.save(name, 3)
+        self.assertEqual(self.registered(first, second), dict.fromkeys(BOTH, "3"))
+
     def test_unreachable_node_is_left_out_with_a_warning(self) -> None:
-        first, _ = self.start_without(1)
-        finish(first, "rank_0.pt")
+        first, _ = self.start_without(1, "last", BERTH_CHECKPOINT_COMPLETE="done")
+        names = ["last/model-1-of-2.pt", "last/model-2-of-2.pt", "last/rng_state_0.pth", "last/done"]
+        finish(first, *names)
         self.assertEqual(first.process.wait(2 * DEADLINE), 0)
-        self.assertEqual(self.registered(first), {"rank_0.pt": "1"})
+        self.assertCountEqual(self.registered(first), names)
         self.assertIn("files on their disks are in no checkpoint", first.log.read_text())
 
     def test_unreachable_node_is_not_left_out_if_others_have_shards(self) -> None:
