@@ -689,6 +689,9 @@ pub(crate) struct TokenCreateArgs {
     /// How many nodes may join with it
     #[arg(long, default_value_t = 1, value_parser = parse_uses)]
     pub(crate) uses: u32,
+    /// A user who controls the node, which then gets no jobs or data of others; may be repeated
+    #[arg(long = "owner", value_name = "USER")]
+    pub(crate) owners: Vec<String>,
 }
 
 /// `berth token metrics`.

@@ -14,6 +14,7 @@ mod inherited_checkpoints;
 mod job_certificates;
 mod jobs;
 pub(crate) mod logs;
+mod node_owners;
 mod nodes;
 mod notifications;
 mod peers;

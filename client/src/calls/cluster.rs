@@ -82,6 +82,7 @@ impl Client {
             name: name.to_owned(),
             lifetime_ms: SINGLE_USE_TOKEN_MS,
             uses: 1,
+            owners: Vec::new(),
         };
         let join = v1::JoinRequest {
             token: self.create_token(single_use).await?.token,

@@ -73,6 +73,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                 users: wire.users,
                 only_pods: wire.only_pods,
                 untrusted: false,
+                owners: Vec::new(),
                 spot: wire.spot,
                 // The masters fill these in from the status of the node's kubelet.
                 pod_selectors: Vec::new(),

@@ -43,7 +43,7 @@ fn preserved_range(owner: &str, member: &str) -> RangeInclusive<u64> {
         | ("PoolInstance", "was_listed" | "has_worked")
         | ("JobPods", "owner_result" | "may_resume")
         | ("CheckpointInheritance", "checkpoints")
-        | ("NodeAdmission", "pod_selectors" | "untrusted")
+        | ("NodeAdmission", "pod_selectors" | "untrusted" | "owners")
         | ("QueueLimits", "fair_share_off")
         | ("PolicyArtifact", "file") => EMPTY,
         // The payload is itself an encoded message.

@@ -47,6 +47,9 @@ pub struct NodeAdmission {
     /// The node is a spot instance. See [`NodeSpec::set_cloud`](crate::NodeSpec::set_cloud).
     #[serde(default)]
     pub spot: bool,
+    /// The users in a personal node's certificate, who include all of `users`. Only masters set this.
+    #[serde(default)]
+    pub owners: Vec<String>,
 }
 
 /// A job's requirements for node admission. Masters derive them from the job's spec.
@@ -81,7 +84,13 @@ impl NodeAdmission {
             && self.capabilities == other.capabilities
             && self.only_pods == other.only_pods
             && self.untrusted == other.untrusted
+            && self.owners == other.owners
             && self.spot == other.spot
+    }
+
+    /// True if the node has owners, and this user is not among them.
+    pub fn is_foreign_user(&self, user: &str) -> bool {
+        !self.owners.is_empty() && !self.owners.iter().any(|owner| owner == user)
     }
 
     /// True if the node passes this user's `s3://` datasets to its operator's program.
@@ -103,6 +112,8 @@ impl NodeAdmission {
             Some("the requested nodes have left the job's queue or reservation")
         } else if self.spot && !needs.spot {
             Some("it is a spot node, and the job does not allow `spot`")
+        } else if self.is_foreign_user(&needs.user) {
+            Some("it is a personal node, which takes only its owners' jobs")
         } else if needs.pod_selector != 0 {
             // The kubelet starts pods, so the agent's users and capabilities do not matter.
             match self.pod_selectors.binary_search(&needs.pod_selector) {

@@ -27,6 +27,7 @@ mod liveness;
 mod metrics;
 mod name_conflicts;
 mod orphans;
+mod personal_nodes;
 mod pod_usage;
 mod readiness;
 mod reports;

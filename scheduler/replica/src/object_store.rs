@@ -197,6 +197,7 @@ pub fn may_use_store<'a>(
         StoreOwner::User => users.is_empty() || users.contains(&access.user),
         StoreOwner::Site => {
             *users != [PODS_ONLY_USER]
+                && node.admission.owners.is_empty()
                 && site.is_some_and(|site| site.trusts(&node.name, logged_pools))
         }
     };
@@ -343,6 +344,9 @@ mod tests {
             assert_eq!(gets_keys(&node), expected, "{name}");
             node.admission.users = vec!["ada".into()];
             assert_eq!(gets_keys(&node), expected, "{name}");
+            node.admission.owners = vec!["ada".into()];
+            assert!(!gets_keys(&node), "{name}");
+            node.admission.owners.clear();
             node.admission.users = vec![PODS_ONLY_USER.into()];
             assert!(!gets_keys(&node), "{name}");
         }

@@ -190,6 +190,7 @@ pub(super) fn synthetic_leaf(identity: CertIdentity) -> Arc<LeafCert> {
         not_before_ms: 0,
         not_after_ms: u64::MAX,
         job: None,
+        owners: Vec::new(),
     })
 }
 

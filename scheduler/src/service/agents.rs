@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::access::{caller, check_identity};
 use super::store_access::SessionStores;
-use super::{ResponseStream, api_status, job_certificates, secrets};
+use super::{ResponseStream, api_status, job_certificates, node_owners, secrets};
 use crate::inbox::{AgentHello, InboxMessage};
 use crate::sessions::{PipeEvent, ToAgent, outbox};
 use crate::shared::MasterContext;
@@ -44,7 +44,11 @@ impl v1::agents_server::Agents for AgentsService {
         let supports_launch_groups = register.reads_launch_groups;
         let supports_origin = register.reads_origin;
         let supports_pipes = register.opens_pipes;
-        let hello = decode_hello(register)?;
+        let mut hello = decode_hello(register)?;
+        node_owners::restrict(
+            caller.as_deref(),
+            &mut Arc::make_mut(&mut hello.spec).admission,
+        )?;
         let node = hello.spec.name.clone();
         // A node that accepts only certain users' jobs is treated as run by a user.
         let is_personal = !hello.spec.admission.users.is_empty();

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::access::caller;
-use super::{WRONG_RESPONSE, api_status};
+use super::{WRONG_RESPONSE, api_status, node_owners};
 use crate::shared::MasterContext;
 
 const DEFAULT_TOKEN_LIFETIME_MS: u64 = 3_600_000;
@@ -36,6 +36,7 @@ impl SecurityService {
     async fn issue(
         &self,
         identity: CertIdentity,
+        owners: &[String],
         signing_request: &[u8],
         grant: CertificateGrant,
     ) -> Result<Response<v1::Credentials>, Status> {
@@ -43,7 +44,8 @@ impl SecurityService {
         // Validate the signing request before it consumes a use of the token. This certificate is thrown away, so its
         // serial number and lifetime are arbitrary.
         let now = now_ms();
-        let dry_run = authority.sign_request(signing_request, &identity, 0, now, now + 1_000);
+        let dry_run =
+            authority.sign_request(signing_request, &identity, owners, 0, now, now + 1_000);
         dry_run.map_err(|e| bad_signing_request(&e))?;
 
         let call = ApiRequest::IssueCertificate {
@@ -60,8 +62,14 @@ impl SecurityService {
             Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
             Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
         };
-        let signed =
-            authority.sign_request(signing_request, &identity, serial, issued_ms, expires_ms);
+        let signed = authority.sign_request(
+            signing_request,
+            &identity,
+            owners,
+            serial,
+            issued_ms,
+            expires_ms,
+        );
         let certificate = signed.map_err(|e| bad_signing_request(&e))?;
         info!(%identity, serial, "issued a certificate");
 
@@ -95,7 +103,7 @@ fn bad_token(error: &TlsError) -> Status {
     api_status(ErrorKind::Unauthenticated, "TOKEN_INVALID", message, hint)
 }
 
-fn invalid_field(field: &str, message: String, hint: &str) -> Status {
+pub(super) fn invalid_field(field: &str, message: String, hint: &str) -> Status {
     let error = ValidationError::new(field, message, hint);
     to_status(&ApiError::validation("MALFORMED_REQUEST", vec![error]))
 }
@@ -112,7 +120,8 @@ impl v1::security_server::Security for SecurityService {
         let claims = claims.map_err(|e| bad_token(&e))?;
         let identity = claims.identity(&request.name).map_err(|e| bad_token(&e))?;
         let grant = claims.to_grant();
-        self.issue(identity, &request.signing_request, grant).await
+        self.issue(identity, &claims.owners, &request.signing_request, grant)
+            .await
     }
 
     async fn renew(
@@ -127,7 +136,8 @@ impl v1::security_server::Security for SecurityService {
             serial: leaf.serial,
         };
         let request = request.into_inner().signing_request;
-        self.issue(leaf.identity.clone(), &request, grant).await
+        self.issue(leaf.identity.clone(), &leaf.owners, &request, grant)
+            .await
     }
 
     async fn create_token(
@@ -140,6 +150,7 @@ impl v1::security_server::Security for SecurityService {
         crate::audit::set_object(|| Some(format!("{role} {}", request.name)));
         let names = NamePattern::parse(role, &request.name)
             .map_err(|message| invalid_field("name", message, "choose another name"))?;
+        node_owners::check_token(&self.0, role, &names, &request.owners)?;
         // An unset lifetime or use count arrives as 0.
         let lifetime_ms = match request.lifetime_ms {
             0 => DEFAULT_TOKEN_LIFETIME_MS,
@@ -156,7 +167,7 @@ impl v1::security_server::Security for SecurityService {
         }
 
         let expires_ms = now_ms().saturating_add(lifetime_ms);
-        let token = authority.issue_token(role, names, uses, expires_ms);
+        let token = authority.issue_token(role, names, request.owners, uses, expires_ms);
         let token = token.map_err(|e| Status::internal(e.to_string()))?;
         Ok(Response::new(v1::CreateTokenResponse { token, expires_ms }))
     }

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, check_identity};
-use super::{ResponseStream, forwarded, is_forwarded, no_leader};
+use super::{ResponseStream, forwarded, is_forwarded, no_leader, node_owners};
 use crate::chunk_store;
 use crate::shared::MasterContext;
 
@@ -100,6 +100,7 @@ impl v1::supplies_server::Supplies for UploadsService {
         request: Request<v1::ChunkNames>,
     ) -> Result<Response<v1::Chunks>, Status> {
         let local_only = is_forwarded(&request);
+        node_owners::check_user(caller(&request).as_deref(), &request.get_ref().user)?;
         let v1::ChunkNames { user, sha256 } = request.into_inner();
         check_limit("sha256", sha256.len(), MAX_GET_CHUNKS)?;
         let mut data = Vec::new();
@@ -125,6 +126,12 @@ impl v1::supplies_server::Supplies for UploadsService {
     ) -> Result<Response<Self::LocateStream>, Status> {
         check_identity(caller(&request).as_deref(), &request.get_ref().node)
             .map_err(|e| to_status(&e))?;
+        if !node_owners::may_locate(caller(&request).as_deref(), &request.get_ref().name) {
+            let origin = v1::LocateResponse { holder: None };
+            return Ok(Response::new(Box::pin(tokio_stream::once(
+                Ok::<_, Status>(origin),
+            ))));
+        }
         let request = request.into_inner();
         let tracker = Arc::clone(&self.0.transfers);
         let transfer_id = self.0.sessions.next_id();

@@ -29,6 +29,7 @@ async fn create_token(
         // 0 selects the default lifetime.
         lifetime_ms: 0,
         uses,
+        owners: Vec::new(),
     };
     ok(security.create_token(request)).await.token
 }
@@ -36,7 +37,7 @@ async fn create_token(
 /// Signs a token for one use within a minute, without calling a master.
 fn sign_token(authority: &CertAuthority, role: AccessRole, name: &str) -> String {
     let names = NamePattern::Exactly(name.into());
-    let token = authority.issue_token(role, names, 1, now_ms() + 60_000);
+    let token = authority.issue_token(role, names, Vec::new(), 1, now_ms() + 60_000);
     token.unwrap()
 }
 
@@ -86,6 +87,7 @@ async fn token_admits_only_matching_names_up_to_its_use_count() {
     let expired = cluster.authority.issue_token(
         AccessRole::Node,
         NamePattern::Exactly("x".into()),
+        Vec::new(),
         1,
         now_ms() - 1,
     );

@@ -6,6 +6,7 @@ mod certificates;
 mod gangs;
 mod keys;
 mod metrics;
+mod node_owners;
 mod one_master;
 mod policies;
 mod providers;

@@ -13,7 +13,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use time::OffsetDateTime;
 
-use crate::leaf::SERIAL_PREFIX_BYTES;
+use crate::leaf::{OWNERS_OID, SERIAL_PREFIX_BYTES};
 use crate::{TlsError, files};
 
 /// Name that clients verify in a master's certificate.
@@ -29,6 +29,14 @@ const JOB_CERT_LIFETIME_MS: u64 = 2 * 365 * DAY_MS;
 pub(crate) const CLOCK_SKEW_MS: u64 = 2 * DAY_MS;
 /// The serial of certificates that the Raft log does not record.
 const UNRECORDED_SERIAL: u64 = 0;
+
+/// What a certificate is restricted to, within its role.
+#[derive(Clone, Copy)]
+enum CertScope<'a> {
+    Unrestricted,
+    Job(JobId),
+    Owners(&'a [String]),
+}
 
 /// Signs certificates and join tokens.
 pub struct CertAuthority {
@@ -135,6 +143,7 @@ impl CertAuthority {
         &self,
         request: &[u8],
         identity: &CertIdentity,
+        owners: &[String],
         serial: u64,
         now_ms: u64,
         until_ms: u64,
@@ -143,7 +152,14 @@ impl CertAuthority {
         let request = CertificateSigningRequestParams::from_der(&request)
             .map_err(|e| TlsError::Certificate(format!("the signing request: {e}")))?;
         let key = &request.public_key;
-        self.sign(key, identity, None, serial, now_ms, until_ms)
+        self.sign(
+            key,
+            identity,
+            CertScope::Owners(owners),
+            serial,
+            now_ms,
+            until_ms,
+        )
     }
 
     /// Issues a key and certificate without recording them in the Raft log: for a master itself, or for the first
@@ -156,7 +172,14 @@ impl CertAuthority {
     ) -> Result<IssuedCert, TlsError> {
         let key = KeyPair::generate()?;
         let until_ms = now_ms.saturating_add(lifetime_ms);
-        let certificate = self.sign(&key, identity, None, UNRECORDED_SERIAL, now_ms, until_ms)?;
+        let certificate = self.sign(
+            &key,
+            identity,
+            CertScope::Unrestricted,
+            UNRECORDED_SERIAL,
+            now_ms,
+            until_ms,
+        )?;
         Ok(IssuedCert { certificate, key })
     }
 
@@ -170,7 +193,7 @@ impl CertAuthority {
         let key = KeyPair::generate()?;
         let until_ms = now_ms + JOB_CERT_LIFETIME_MS;
         // Revoking a user covers their serials up to some number, so the maximum spares their running jobs.
-        let certificate = self.sign(&key, user, Some(job), u64::MAX, now_ms, until_ms)?;
+        let certificate = self.sign(&key, user, CertScope::Job(job), u64::MAX, now_ms, until_ms)?;
         let identity_pem = files::identity_pem(&certificate, &key);
         Ok([
             (files::CA_FILE, files::certificates_pem(&self.certificates)),
@@ -182,7 +205,7 @@ impl CertAuthority {
         &self,
         key: &impl PublicKeyData,
         identity: &CertIdentity,
-        job: Option<JobId>,
+        scope: CertScope<'_>,
         serial: u64,
         now_ms: u64,
         until_ms: u64,
@@ -190,9 +213,13 @@ impl CertAuthority {
         let from_ms = now_ms.saturating_sub(CLOCK_SKEW_MS);
         let lifetime_ms = until_ms.saturating_sub(now_ms) + CLOCK_SKEW_MS;
         let mut params = base_params(identity.role.as_str(), &identity.name, from_ms, lifetime_ms)?;
-        if let Some(job) = job {
-            let unit = DnType::OrganizationalUnitName;
-            params.distinguished_name.push(unit, job.0.to_string());
+        let subject = &mut params.distinguished_name;
+        match scope {
+            CertScope::Unrestricted | CertScope::Owners([]) => {}
+            CertScope::Job(job) => subject.push(DnType::OrganizationalUnitName, job.0.to_string()),
+            CertScope::Owners(owners) => {
+                subject.push(DnType::CustomDnType(OWNERS_OID.to_vec()), owners.join(","))
+            }
         }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

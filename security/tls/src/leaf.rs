@@ -17,7 +17,12 @@ pub struct LeafCert {
     pub not_after_ms: u64,
     /// Set if the certificate belongs to one of the user's jobs rather than to the user.
     pub job: Option<JobId>,
+    /// The only users whom a node may serve; empty for any other certificate.
+    pub owners: Vec<String>,
 }
+
+/// The subject's `userId` attribute (RFC 4519), which holds a node's owners, separated by commas.
+pub(crate) const OWNERS_OID: [u64; 7] = [0, 9, 2342, 19_200_300, 100, 1, 1];
 
 /// Length of a serial number's random prefix, needed because a cluster restored from a backup reuses numbers.
 pub(crate) const SERIAL_PREFIX_BYTES: usize = 8;
@@ -45,6 +50,18 @@ impl LeafCert {
             None => None,
         };
 
+        let mut owners = Vec::new();
+        for attribute in subject.iter_attributes() {
+            if attribute
+                .attr_type()
+                .iter()
+                .is_some_and(|arcs| arcs.eq(OWNERS_OID))
+            {
+                let names = attribute.as_str().map_err(|_| invalid("names no owners"))?;
+                owners.extend(names.split(',').map(str::to_owned));
+            }
+        }
+
         // The Raft log's serial is the big-endian number in the last bytes, after the random prefix.
         let raw = certificate.raw_serial();
         let suffix = &raw[raw.len().saturating_sub(size_of::<u64>())..];
@@ -58,6 +75,7 @@ impl LeafCert {
             not_before_ms: ms(validity.not_before.timestamp()),
             not_after_ms: ms(validity.not_after.timestamp()),
             job,
+            owners,
         })
     }
 

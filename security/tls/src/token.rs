@@ -17,7 +17,7 @@ pub const MAX_TOKEN_USES: u32 = 10_000;
 /// Distinguishes a join token from other secrets, and versions its format.
 const PREFIX: &str = "berth1.";
 const MAC_BYTES: usize = 32;
-const MAX_TOKEN_BYTES: usize = 1_024;
+const MAX_TOKEN_BYTES: usize = 2_048;
 
 /// The names under which a token allows joining.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +73,10 @@ pub struct TokenClaims {
     pub expires_ms: u64,
     /// SHA-256 of the authority's certificate.
     pub authority: [u8; 32],
+    /// The only users whom the node may serve. If there are any, they follow the other claims, so that older releases
+    /// refuse the token.
+    #[serde(skip)]
+    pub owners: Vec<String>,
 }
 
 impl TokenClaims {
@@ -120,6 +124,7 @@ impl CertAuthority {
         &self,
         role: AccessRole,
         names: NamePattern,
+        owners: Vec<String>,
         uses: u32,
         expires_ms: u64,
     ) -> Result<String, TlsError> {
@@ -134,6 +139,7 @@ impl CertAuthority {
             uses,
             expires_ms,
             authority: self.fingerprint(),
+            owners,
         };
         Ok(self.sign_token(&claims))
     }
@@ -148,11 +154,13 @@ impl CertAuthority {
             uses: 1,
             expires_ms: u64::MAX,
             authority: self.fingerprint(),
+            owners: Vec::new(),
         })
     }
 
     fn sign_token(&self, claims: &TokenClaims) -> String {
         let mut bytes = postcard::to_stdvec(claims).expect("plain data in memory serialises");
+        bytes.extend_from_slice(claims.owners.join(",").as_bytes());
         let mac = ring::hmac::sign(&self.token_key, &bytes);
         bytes.extend_from_slice(mac.as_ref());
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
@@ -193,14 +201,18 @@ fn decode_token(token: &str) -> Result<DecodedToken, TlsError> {
         return Err(damaged);
     };
     let mac = payload.split_off(mac_offset);
-    match postcard::take_from_bytes::<TokenClaims>(&payload) {
-        Ok((claims, [])) => Ok(DecodedToken {
-            claims,
-            payload,
-            mac,
-        }),
-        _ => Err(damaged),
-    }
+    let Ok((mut claims, rest)) = postcard::take_from_bytes::<TokenClaims>(&payload) else {
+        return Err(damaged);
+    };
+    let Ok(owners) = std::str::from_utf8(rest) else {
+        return Err(damaged);
+    };
+    claims.owners = owners.split_terminator(',').map(str::to_owned).collect();
+    Ok(DecodedToken {
+        claims,
+        payload,
+        mac,
+    })
 }
 
 /// The SHA-256 of a certificate or token.
@@ -225,7 +237,7 @@ mod tests {
         let other_ca = CertAuthority::generate(NOW).unwrap();
         let names = NamePattern::parse(AccessRole::Node, "gpu-*").unwrap();
         let token = ca
-            .issue_token(AccessRole::Node, names, 3, NOW + 1_000)
+            .issue_token(AccessRole::Node, names, Vec::new(), 3, NOW + 1_000)
             .unwrap();
         let claims = ca.verify_token(&token, NOW).unwrap();
         assert_eq!(
@@ -275,7 +287,7 @@ mod tests {
         fn tampered_token_is_rejected(index in 0usize..300, replacement in "[ -~]") {
             let ca = CertAuthority::generate(NOW).unwrap();
             let names = NamePattern::Exactly("ada".to_owned());
-            let token = ca.issue_token(AccessRole::Admin, names, 1, NOW + 1_000).unwrap();
+            let token = ca.issue_token(AccessRole::Admin, names, vec!["ada".to_owned()], 1, NOW + 1_000).unwrap();
             let index = index % token.len();
             let mut changed = token.clone();
             changed.replace_range(index..=index, &replacement);

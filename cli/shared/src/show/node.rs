@@ -104,7 +104,7 @@ fn admission_text(node: &NodeView) -> String {
         String::new()
     } else {
         let users = admission.users.join(", ");
-        format!("only jobs of {users} (its agent is not root)")
+        format!("only jobs of {users}")
     }
 }
 

@@ -71,6 +71,7 @@ async fn join_token(context: &CommandContext, args: TokenCreateArgs) -> CliResul
         name,
         valid_for,
         uses,
+        owners,
     } = args;
     let lifetime_ms = saturating_millis(valid_for);
     if lifetime_ms == 0 {
@@ -85,8 +86,17 @@ async fn join_token(context: &CommandContext, args: TokenCreateArgs) -> CliResul
         name: name.clone(),
         lifetime_ms,
         uses,
+        owners: owners.clone(),
     };
     let response = context.client()?.create_token(request).await?;
+    if !owners.is_empty()
+        && berth_tls::TokenClaims::parse_unverified(&response.token)?.owners != owners
+    {
+        return Err(CliError::usage(
+            "the master is too old for --owner",
+            "upgrade every master",
+        ));
+    }
 
     let masters = context.address()?.masters.join(",");
     // With a token for a prefix such as `gpu-*`, each node must state its own name.

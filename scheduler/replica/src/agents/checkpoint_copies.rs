@@ -9,6 +9,7 @@ use berth_types::{
     CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord, JobId, NodeId,
 };
 
+use super::personal_nodes::is_foreign_job;
 use crate::leader::Leader;
 use berth_state::apply::MAX_CHECKPOINT_HOLDERS;
 use berth_state::checkpoint::copies::{choose_copy_node, nearest_holders, shard_holders};
@@ -135,8 +136,9 @@ impl Leader<'_> {
             proposals.push(Command::RecordCopy { node, note }, None);
         }
 
-        let (obsolete, kept): (Vec<_>, Vec<_>) =
-            store.copies.iter().partition(|key| is_obsolete(state, key));
+        let (obsolete, kept): (Vec<_>, Vec<_>) = store.copies.iter().partition(|key| {
+            is_obsolete(state, key) || is_foreign_job(state, &session.spec, key.job)
+        });
         store.copies = kept;
         if !obsolete.is_empty() {
             session.outbox.drop_copies.extend(obsolete);

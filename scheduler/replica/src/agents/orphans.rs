@@ -16,6 +16,7 @@ use berth_types::job::{MAX_ITEMS, MAX_NAME_LEN};
 use berth_types::orphan::TaskDescription;
 use berth_types::{NodeId, TaskInventory, TaskKey};
 
+use super::personal_nodes::is_foreign_job;
 use super::session::NodeSession;
 use super::task_validity::is_abandoned;
 use crate::Effect;
@@ -102,6 +103,7 @@ impl Leader<'_> {
         let keys = session.tasks.iter().copied();
         session.outbox.describe = keys
             .filter(|key| state.may_be_orphan(key.job, key.epoch) && !is_recorded(*key))
+            .filter(|key| !is_foreign_job(state, &session.spec, key.job))
             .collect();
         if !session.outbox.describe.is_empty() {
             session.has_unrecorded_orphans = true;

@@ -122,7 +122,8 @@ impl Leader<'_> {
         self.sync_health_drain(id);
     }
 
-    pub(super) fn process_events(&mut self, id: u64, events: Vec<TaskEvent>) {
+    pub(super) fn process_events(&mut self, id: u64, mut events: Vec<TaskEvent>) {
+        self.drop_foreign_events(id, &mut events);
         for event in events {
             let Some(event) = self.defer_for_orphan(id, event) else {
                 continue;

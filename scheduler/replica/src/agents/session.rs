@@ -14,6 +14,7 @@ use berth_types::{
 };
 
 use super::AgentTracker;
+use super::personal_nodes::takeover_refusal;
 use super::readiness::ProbeOutcome;
 use super::standbys::SentStandby;
 use super::task_validity::is_abandoned;
@@ -234,9 +235,10 @@ impl Leader<'_> {
             });
             return;
         }
-        if let Some(reason) =
-            self.pools
-                .registration_refusal(self.state, &hello.spec.name, hello.incarnation)
+        if let Some(reason) = self
+            .pools
+            .registration_refusal(self.state, &hello.spec.name, hello.incarnation)
+            .or_else(|| takeover_refusal(self.state, &hello.spec))
         {
             out.push(Effect::CloseAgent {
                 session: id,

@@ -1,6 +1,7 @@
 //! Tests of durable checkpoints, which play both the agents and the shell's side of the store.
 
 mod endings;
+mod personal_nodes;
 mod placement;
 mod resuming;
 mod sharing;
