@@ -16,7 +16,9 @@ use berth_replica::object_store::{
     SiteStore, StoreAnswer, StoreFailure, StoreOperation, StoreRequest,
 };
 use berth_types::object_store::checkpoint_url;
-use berth_types::{CheckpointKey, CheckpointRecord, JobId, StoreAccess, StoreLocation, StoreUrl};
+use berth_types::{
+    CheckpointKey, CheckpointRecord, JobId, StoreAccess, StoreLocation, StoreOwner, StoreUrl,
+};
 use tokio::runtime::Handle;
 
 use self::workers::{StorePurpose, StoreWorkers};
@@ -107,8 +109,15 @@ pub(crate) fn start_request(shared: &MasterContext, request: StoreRequest) {
 async fn answer(shared: MasterContext, request: StoreRequest) {
     let job = request.job;
     let operation = request.operation.clone();
-    let work =
-        move |store: &StoreClient, job_dir: &StoreUrl| execute(store, job, job_dir, operation);
+    let needs_claim = request.job_dir.access.owner == StoreOwner::Site
+        && matches!(operation, StoreOperation::Commit { .. });
+    let cluster_id = shared.cluster_id();
+    let work = move |store: &StoreClient, job_dir: &StoreUrl| {
+        if needs_claim {
+            retention::claim(store, job_dir, cluster_id)?;
+        }
+        execute(store, job, job_dir, operation)
+    };
     let result = with_store(
         &shared,
         request.job_dir,

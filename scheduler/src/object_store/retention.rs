@@ -1,8 +1,8 @@
 //! The leader deletes the checkpoints of finished jobs from the site's store.
 //!
-//! A directory goes only if the history has its job, with the same user and submission time. So the jobs of another
-//! cluster stay, as do those that a restore or `history.keep` has removed from the history. In a directory, only the
-//! steps of [`State::expiring_epochs`] go.
+//! A directory goes only if the history has its job, with the same user and submission time, or if it has this
+//! cluster's claim, which covers jobs that a restore or `history.keep` has removed from the history. So the jobs of
+//! another cluster stay. In a directory, only the steps of [`State::expiring_epochs`] go.
 //!
 //! The job's end and the last write in its directory must both be `retention` ago. While a job needs a
 //! directory, a marker there is rewritten, which other clusters and restored ones see too.
@@ -13,10 +13,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_api::{Request, Response};
-use berth_object_store::{StoreClient, StoreError};
+use berth_object_store::{StoreClient, StoreError, StoreErrorKind};
 use berth_replica::object_store::SiteStore;
 use berth_state::State;
-use berth_types::{CheckpointRecord, Epoch, JobId, StoreUrl};
+use berth_types::{CheckpointRecord, Epoch, ErrorKind, JobId, StoreUrl};
 use tracing::{info, warn};
 
 use super::workers::{StorePurpose, worker_error};
@@ -32,6 +32,22 @@ pub(crate) fn mark_in_use(store: &StoreClient, job_dir: &StoreUrl) -> Result<(),
     store.put(
         &job_dir.join(MARKER_FILE)?,
         b"A job still needs these checkpoints.\n",
+    )
+}
+
+fn claim_url(job_dir: &StoreUrl, cluster_id: u64) -> Result<StoreUrl, StoreError> {
+    Ok(job_dir.join(&format!("berth-cluster-{cluster_id:016x}"))?)
+}
+
+/// Marks a job's directory as this cluster's. A restore keeps the cluster's id.
+pub(super) fn claim(
+    store: &StoreClient,
+    job_dir: &StoreUrl,
+    cluster_id: u64,
+) -> Result<(), StoreError> {
+    store.put(
+        &claim_url(job_dir, cluster_id)?,
+        b"This cluster expires these checkpoints.\n",
     )
 }
 
@@ -112,8 +128,11 @@ impl CheckpointSweep<'_> {
                     .await
             } else if self.has_expired(&dir).await {
                 let epochs = epochs.clone();
-                self.call(move |store, _| delete_if_unused(store, &dir.url, cutoff_ms, &epochs))
-                    .await
+                let claim = claim_url(&dir.url, self.shared.cluster_id())?;
+                self.call(move |store, _| {
+                    delete_if_unused(store, &dir.url, &claim, cutoff_ms, &epochs)
+                })
+                .await
             } else {
                 continue;
             };
@@ -130,14 +149,34 @@ impl CheckpointSweep<'_> {
             return false;
         }
         let request = Request::GetJob { job: dir.job };
-        let Ok(Response::Job(job)) = self.shared.call(request).await else {
+        let job = match self.shared.call(request).await {
+            Ok(Response::Job(job)) => job,
+            Ok(Response::Error(error)) | Err(error) if error.kind == ErrorKind::NotFound => {
+                return self.is_claimed(dir).await;
+            }
+            _ => return false,
+        };
+        if !job.state.is_final() || job.ended_ms.is_none_or(|ms| ms >= self.cutoff_ms) {
+            return false;
+        }
+        if job.submitted_ms == dir.submitted_ms && job.spec.user == dir.user {
+            return !job.spec.checkpoint.has_store_dir();
+        }
+        // The stub of a job that a backup lacks does not know its submission time.
+        self.is_claimed(dir).await
+    }
+
+    async fn is_claimed(&self, dir: &JobDirectory) -> bool {
+        let Ok(url) = claim_url(&dir.url, self.shared.cluster_id()) else {
             return false;
         };
-        job.submitted_ms == dir.submitted_ms
-            && job.spec.user == dir.user
-            && !job.spec.checkpoint.has_store_dir()
-            && job.state.is_final()
-            && job.ended_ms.is_some_and(|ms| ms < self.cutoff_ms)
+        let found = self.call(move |store, _| store.head(&url)).await;
+        if let Err(error) = &found
+            && error.kind != StoreErrorKind::NotFound
+        {
+            self.report(error);
+        }
+        found.is_ok()
     }
 
     async fn call<T: Send + 'static>(
@@ -196,6 +235,7 @@ fn dirs_in_use(state: &State) -> BTreeSet<StoreUrl> {
 fn delete_if_unused(
     store: &StoreClient,
     job_dir: &StoreUrl,
+    claim: &StoreUrl,
     cutoff_ms: u64,
     epochs: &RangeInclusive<Epoch>,
 ) -> Result<(), StoreError> {
@@ -208,5 +248,12 @@ fn delete_if_unused(
     if count > 0 {
         info!(%job_dir, count, "deleted expired checkpoints");
     }
-    store.delete(&[job_dir.join(MARKER_FILE)?])
+    store.delete(&[job_dir.join(MARKER_FILE)?])?;
+    // A restored copy of this cluster needs the claim for the steps of later epochs.
+    for object in store.list(job_dir) {
+        if object?.url != *claim {
+            return Ok(());
+        }
+    }
+    store.delete(std::slice::from_ref(claim))
 }

@@ -1,12 +1,13 @@
 //! Retention in the site's store, and its health.
 
 use berth_object_store::MANIFEST_FILE;
+use berth_proto::v1;
 use berth_testkit::wait::until_true;
 use berth_types::StoreUrl;
 
 use super::{DAY_MS, StoreCluster, path_of, spec_from};
 use crate::metrics::http_get;
-use crate::support::{job, spec, submit};
+use crate::support::{job, ok, spec, submit};
 
 struct StoredJob {
     id: u64,
@@ -71,5 +72,34 @@ async fn failing_store_shows_in_status_and_metrics_until_repaired() {
     cluster
         .wait_for_status(|status| status.masters[0].store_error.is_empty())
         .await;
+    cluster.master.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sweep_deletes_claimed_checkpoints_of_jobs_that_the_history_lacks() {
+    let cluster = StoreCluster::start(1_000).await;
+    let own_id = ok(cluster.master.cluster().status(v1::StatusRequest {}))
+        .await
+        .cluster_id;
+    let running = submit(&mut cluster.master.jobs(), 1, &spec("stub", 0)).await;
+    let claimed = |id: u64, cluster_id: u64| {
+        let dir = cluster.job_dir("ada", id, 1);
+        cluster.commit(&dir, id, 10);
+        std::fs::write(
+            path_of(&dir).join(format!("berth-cluster-{cluster_id:016x}")),
+            "claim",
+        )
+        .unwrap();
+        path_of(&dir)
+    };
+    let stub = claimed(running, own_id);
+    let foreign = claimed(900, own_id ^ 1);
+    let lost = claimed(901, own_id);
+    until_true("the lost job is swept", || !lost.exists()).await;
+    assert!(stub.join("epoch-1").exists());
+
+    cluster.cancel(running).await;
+    until_true("the stub is swept", || !stub.exists()).await;
+    assert!(foreign.join("epoch-1").exists());
     cluster.master.stop().await;
 }
