@@ -98,6 +98,12 @@ pub async fn resubmit(
     spec.starts.held = held;
     spec.starts.begin_ms = 0;
     spec.starts.workflow = String::new();
+    if spec.checkpoint.inherits.is_none()
+        && let Some(source) = spec.checkpoint.source_job()
+        && let Some(&rerun) = resubmitted.get(&source)
+    {
+        spec.checkpoint.set_source_job(rerun);
+    }
     spec.starts.after = rerun_dependencies(client, job, &spec.starts.after, resubmitted).await?;
     // The process that supplied its input is gone.
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {

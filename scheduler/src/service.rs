@@ -6,6 +6,7 @@ mod agents;
 mod attach;
 pub(crate) mod auth;
 pub(crate) mod backup;
+mod checkpoint_sources;
 mod cluster;
 mod deadline_warning;
 mod dependencies;

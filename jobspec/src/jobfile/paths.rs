@@ -12,7 +12,7 @@ use std::sync::Arc;
 use berth_config::closest_match;
 use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
 use berth_template::{JOB_VARIABLES, MAX_EXPANDED_BYTES, is_script_argument, reject_url};
-use berth_types::durable::has_scheme;
+use berth_types::durable::{FROM_JOB_PREFIX, has_scheme};
 use berth_types::job::MAX_TEXT_BYTES;
 use berth_types::{ArraySpec, GroupSpec, ValidationError};
 
@@ -312,7 +312,8 @@ impl<'a> PathExpander<'a> {
     ) -> String {
         let path = self.expand(field, scope, text, errors);
         let takes_url = field.ends_with("checkpoint.dir") || field.ends_with("checkpoint.from");
-        if takes_url && has_scheme(&path) {
+        let names_job = field.ends_with("checkpoint.from") && path.starts_with(FROM_JOB_PREFIX);
+        if names_job || (takes_url && has_scheme(&path)) {
             // It is validated with the spec.
             return path;
         }

@@ -186,6 +186,8 @@ fn checkpoint_urls_keep_their_form() {
     let spec = read(&format!("{keys}\nparameters.lr = ['1', '2']")).unwrap();
     assert_eq!(spec.checkpoint.dir, "s3://lab/{lr}");
     assert_eq!(spec.checkpoint.from, "s3://lab/base");
+    let spec = read("checkpoint.from = 'job:7'").unwrap();
+    assert_eq!(spec.checkpoint.from, "job:7");
 }
 
 #[test]

@@ -3,7 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::validation::ErrorList;
-use crate::{CheckpointRecord, CheckpointSpec, JobSpec, JobView, StoreUrl, ValidationError};
+use crate::{CheckpointRecord, CheckpointSpec, JobId, JobSpec, JobView, StoreUrl, ValidationError};
+
+/// Begins a `checkpoint.from` that names a job: by its id, or until a workflow is accepted, by its key there.
+pub const FROM_JOB_PREFIX: &str = "job:";
 
 /// Leaves half of S3's longest key to the job's directory and the names of its files.
 const MAX_ROOT_BYTES: usize = 512;
@@ -37,6 +40,19 @@ impl JobView {
 }
 
 impl CheckpointSpec {
+    /// The id or key of the job that `from` names.
+    pub fn source_name(&self) -> Option<&str> {
+        self.from.strip_prefix(FROM_JOB_PREFIX)
+    }
+
+    pub fn source_job(&self) -> Option<JobId> {
+        self.source_name()?.parse().ok().map(JobId)
+    }
+
+    pub fn set_source_job(&mut self, job: JobId) {
+        self.from = format!("{FROM_JOB_PREFIX}{}", job.0);
+    }
+
     /// True if `dir` is in the user's object store. Its scheme and bucket never come from placeholders.
     pub fn has_store_dir(&self) -> bool {
         self.dir.starts_with("s3://")
@@ -107,7 +123,19 @@ impl JobSpec {
         if from.is_empty() {
             return;
         }
-        if let Err(error) = StoreUrl::parse(from) {
+        if self
+            .checkpoint
+            .source_name()
+            .is_some_and(|name| name.is_empty() || name.len() > MAX_ROOT_BYTES)
+        {
+            errors.reject(
+                "checkpoint.from",
+                "it names no job",
+                "write `job:ID`, or `job:KEY` in a workflow",
+            );
+        } else if self.checkpoint.source_name().is_none()
+            && let Err(error) = StoreUrl::parse(from)
+        {
             errors.reject("checkpoint.from", error.to_string(), error.hint());
         } else if self.service.is_some() {
             errors.reject(

@@ -37,6 +37,21 @@ pub struct InheritedCheckpoint {
 }
 
 impl InheritedCheckpoint {
+    /// The durable checkpoint that `checkpoint.from` stands for.
+    pub fn from_store(record: CheckpointRecord) -> Self {
+        Self {
+            job: JobId(0),
+            index: None,
+            record: CheckpointRecord {
+                epoch: Epoch(0),
+                ..record
+            },
+            node: None,
+            workers: 0,
+            used_ms: 0,
+        }
+    }
+
     /// The checkpoints that can be inherited from a finished job, newest first.
     pub fn from_job(job: &JobView) -> Vec<Self> {
         let mut inherited: Vec<Self> = Vec::new();

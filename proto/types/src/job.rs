@@ -184,7 +184,8 @@ pub struct CheckpointSpec {
     /// Checkpoints of finished jobs to resume from.
     #[serde(default)]
     pub inherits: Option<Arc<CheckpointInheritance>>,
-    /// The store URL of a checkpoint to start from, or of a directory whose newest one is meant. Empty: none.
+    /// The store URL of a checkpoint to start from, or of a directory whose newest one is meant, or `job:ID`.
+    /// Empty: none.
     #[serde(default)]
     pub from: String,
 }

@@ -10,8 +10,8 @@ use berth_types::admission::PODS_ONLY_USER;
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::object_store::{bucket_suffix, job_dir_url, setting};
 use berth_types::{
-    CheckpointKey, CheckpointRecord, Epoch, JobId, JobSpec, NodeSpec, SealedSecret, StoreAccess,
-    StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
+    CheckpointKey, CheckpointRecord, CheckpointSpec, Epoch, JobId, JobSpec, NodeSpec, SealedSecret,
+    StoreAccess, StoreLocation, StoreOwner, StoreUrl, StoreUrlError, TaskSecret,
 };
 
 /// The site's store, without its credentials.
@@ -29,6 +29,11 @@ pub struct SiteStore {
 }
 
 impl SiteStore {
+    /// True if the checkpoints of a job without a bucket of its own go here.
+    pub fn takes_checkpoints(&self, settings: &CheckpointSpec) -> bool {
+        self.checkpoints && !settings.has_shared_dir() && settings.copies != Some(0)
+    }
+
     /// Only the name counts, which a certificate proves. An agent chooses its own users and labels, the pool's included.
     fn trusts<'a>(&self, node: &str, logged_pools: impl IntoIterator<Item = &'a String>) -> bool {
         let is_match = |pattern: &String| match pattern.strip_suffix('*') {
@@ -119,9 +124,7 @@ pub fn job_store_dir(
     let root = if settings.has_store_dir() {
         StoreUrl::parse(&expanded_dir(state, job))?
     } else if let Some(site) = site
-        && site.checkpoints
-        && !settings.has_shared_dir()
-        && settings.copies != Some(0)
+        && site.takes_checkpoints(settings)
         && job.kind().is_run_by_agents()
         && state.cluster_version >= RELEASE_0_5
     {

@@ -212,11 +212,14 @@ async fn is_same_job(shared: &MasterContext, job: JobId, sent: &JobSpec) -> Resu
         Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
         Err(_) => return Ok(false),
     };
+    // A workflow's key has become an id.
+    let names_key =
+        sent.checkpoint.source_name().is_some() && sent.checkpoint.source_job().is_none();
     let stored_commands = stored.groups.iter().map(|group| &group.command);
     Ok(stored.user == sent.user
         && stored.name == sent.name
         && stored.env == sent.env
-        && stored.checkpoint.from == sent.checkpoint.from
+        && (names_key || stored.checkpoint.from == sent.checkpoint.from)
         && stored_commands.eq(sent.groups.iter().map(|group| &group.command)))
 }
 

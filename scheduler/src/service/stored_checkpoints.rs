@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use berth_types::inheritance::InheritedCheckpoint;
 use berth_types::{
-    ApiError, CheckpointRecord, Epoch, JobId, JobSpec, JobView, StoreUrl, ValidationError,
-    WorkflowSpec,
+    ApiError, CheckpointRecord, Epoch, JobSpec, JobView, StoreUrl, ValidationError, WorkflowSpec,
 };
 
+use super::checkpoint_sources::source_url;
 use super::store_probes::SubmissionStores;
 use crate::shared::MasterContext;
 
-const FROM_FIELD: &str = "checkpoint.from";
-const WAIT_HINT: &str = "it is looked up at submission, so `berth wait` for the job that writes it, and submit this one afterwards";
+pub(super) const FROM_FIELD: &str = "checkpoint.from";
+const WAIT_HINT: &str = "a URL is looked up at submission, whereas `job:KEY` or `job:ID` waits for the job that writes there";
 
 /// Adds the newest checkpoint at `checkpoint.from`, unless the job or all its elements inherit from earlier runs.
 pub(super) async fn resolve_from(
@@ -22,13 +22,12 @@ pub(super) async fn resolve_from(
     shared: &MasterContext,
     spec: &mut JobSpec,
 ) -> Result<(), ApiError> {
-    // Validation has left only an empty `from` to fail here.
-    let Ok(url) = StoreUrl::parse(&spec.checkpoint.from) else {
-        return Ok(());
-    };
-    if resumes_everywhere(spec) {
+    if spec.checkpoint.from.is_empty() || resumes_everywhere(spec) {
         return Ok(());
     }
+    let Some(url) = source_url(stores, shared, spec).await? else {
+        return Ok(());
+    };
     let location = stores.locate(shared, spec, url.clone()).await?;
     let found = stores.find_checkpoints(shared, location).await;
     let records = found.map_err(|error| stores.refusal(FROM_FIELD, error))?;
@@ -40,17 +39,9 @@ pub(super) async fn resolve_from(
         return Err(stores.invalid(ValidationError::new(FROM_FIELD, problem, hint)));
     };
     let inherits = Arc::make_mut(spec.checkpoint.inherits.get_or_insert_default());
-    inherits.checkpoints.push(InheritedCheckpoint {
-        job: JobId(0),
-        index: None,
-        record: CheckpointRecord {
-            epoch: Epoch(0),
-            ..newest
-        },
-        node: None,
-        workers: 0,
-        used_ms: 0,
-    });
+    inherits
+        .checkpoints
+        .push(InheritedCheckpoint::from_store(newest));
     Ok(())
 }
 

@@ -21,7 +21,8 @@ use super::access::denied;
 use super::admission::{self, is_admin};
 use super::store_probes::SubmissionStores;
 use super::{
-    deadline_warning, dependencies, inherited_checkpoints, script_payloads, stored_checkpoints,
+    checkpoint_sources, deadline_warning, dependencies, inherited_checkpoints, script_payloads,
+    stored_checkpoints,
 };
 use crate::chunk_store;
 use crate::shared::MasterContext;
@@ -157,6 +158,7 @@ async fn resolve_workflow(
     shared: &MasterContext,
     workflow: &mut WorkflowSpec,
 ) -> Result<(), ApiError> {
+    checkpoint_sources::check_workflow(shared, workflow)?;
     let mut resolver = SpecResolver::default();
     stored_checkpoints::prefetch_workflow(&mut resolver.stores, shared, workflow).await?;
     for job in &mut workflow.jobs {

@@ -14,7 +14,7 @@ pub static CHECKPOINT: &[KeySpec] = &[
         "from",
         ValueKind::Path,
         "none",
-        "The URL of a durable checkpoint to start from, or of a prefix whose newest checkpoint is meant",
+        "The URL of a durable checkpoint to start from, or of a prefix whose newest checkpoint is meant; or `job:KEY` or `job:ID` for that job's last",
     ),
     key(
         "keep",

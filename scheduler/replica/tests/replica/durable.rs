@@ -5,6 +5,7 @@ mod personal_nodes;
 mod placement;
 mod resuming;
 mod sharing;
+mod sources;
 mod uploads;
 
 use std::collections::BTreeMap;

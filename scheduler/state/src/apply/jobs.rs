@@ -3,6 +3,7 @@
 pub(super) mod admission;
 pub(super) mod arrays;
 pub(super) mod changes;
+mod checkpoint_sources;
 mod deadlines;
 pub(super) mod dependencies;
 pub(super) mod holds;

@@ -196,6 +196,13 @@ pub fn store_outage_text(state: &State, job: &Job) -> Option<String> {
 fn dependency_text(state: &State, job: &Job) -> String {
     let describe = |dependency: &JobDependency| {
         let condition = match dependency.when {
+            _ if state
+                .job_stores
+                .get(&dependency.job)
+                .is_some_and(|store| store.ended.is_some()) =>
+            {
+                "to upload its last checkpoint"
+            }
             DependencyKind::Ok | DependencyKind::Each => "to succeed",
             DependencyKind::Any => "to end",
             DependencyKind::Failed => "to fail",

@@ -107,8 +107,13 @@ async fn workflow_errors_name_their_job() {
         after,
         ..member(&reader)
     });
-    let error = expect_error(jobs.submit_workflow(request)).await;
+    let error = expect_error(jobs.submit_workflow(request.clone())).await;
     assert_eq!(error.fields[0].0, "jobs.tune.checkpoint.from");
     assert!(error.message.contains("has yet to write"), "{error}");
+
+    reader.checkpoint.from = "job:train".into();
+    request.jobs[1] = member(&reader);
+    let error = expect_error(jobs.submit_workflow(request)).await;
+    assert!(error.message.contains("does not precede"), "{error}");
     cluster.master.stop().await;
 }

@@ -76,6 +76,10 @@ impl Transition<'_> {
             self.advance_attempt(id);
         }
         self.refresh_store_needs(id);
+        if self.state.job(id).is_none() {
+            // Jobs may be waiting for its last upload.
+            self.dependents_due.push(id);
+        }
         Ok(())
     }
 
@@ -309,6 +313,7 @@ impl Transition<'_> {
                 last.checkpoint.step
             );
             self.store_event(NOT_DURABLE_EVENT, id, &text);
+            self.abandon_heirs(id);
         }
         Ok(())
     }

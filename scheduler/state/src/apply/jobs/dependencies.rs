@@ -10,6 +10,7 @@ use berth_types::{
     DependencyKind, FinalOutcome, JobDependency, JobId, JobSpec, UnmetDependencyAction,
 };
 
+use super::checkpoint_sources::awaited_source;
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 use crate::{HoldCause, JobKind};
@@ -55,6 +56,14 @@ impl Transition<'_> {
         // `each` dependencies on arrays are attached to the elements instead.
         let mut dependencies = spec.starts.after.clone();
         dependencies.retain(|after| !is_per_element(after));
+        if let Some(job) = awaited_source(spec)
+            && dependencies.iter().all(|after| after.job != job)
+        {
+            dependencies.push(JobDependency {
+                job,
+                when: DependencyKind::Ok,
+            });
+        }
         // Jobs that run one at a time form a chain, in which each waits for the previous one of its name.
         if spec.starts.one_at_a_time {
             let key = (spec.user.clone(), spec.name.clone());
@@ -116,6 +125,8 @@ impl Transition<'_> {
             return;
         }
 
+        let source = awaited_source(&job.spec).filter(|_| job.epoch.0 == 0);
+        let writer = source.filter(|source| self.may_add_checkpoints(*source));
         let may_skip = job.waits_for.len() > FULL_SCAN_LIMIT;
         let one_of = job.spec.starts.one_of;
         let delay_ms = job.spec.starts.delay_ms;
@@ -128,6 +139,9 @@ impl Transition<'_> {
                 continue;
             }
             match self.dependency_status(dependency) {
+                DependencyStatus::Met if writer == Some(dependency.job) => {
+                    remaining.push(dependency)
+                }
                 DependencyStatus::Met => met.push(dependency),
                 DependencyStatus::Pending => remaining.push(dependency),
                 DependencyStatus::Unsatisfiable(reason) if one_of => unmet = Some(reason),
@@ -145,6 +159,14 @@ impl Transition<'_> {
             return self.on_unsatisfiable(id, &reason);
         }
 
+        if let Some(source) = source
+            && !self.inherit_from_source(id, source)
+            && remaining.is_empty()
+        {
+            let reason =
+                format!("job {source} has left no durable checkpoint for `checkpoint.from`");
+            return self.on_unsatisfiable(id, &reason);
+        }
         if delay_ms > 0 {
             self.apply_start_delay(id, &met, one_of, delay_ms);
         }
@@ -152,6 +174,10 @@ impl Transition<'_> {
             self.record_unblocked(id);
         }
         self.state.set_waits_for(id, remaining);
+        self.enqueue_if_ready(id);
+    }
+
+    fn enqueue_if_ready(&mut self, id: JobId) {
         let job = self.state.jobs.get(&id);
         if job.is_some_and(|job| job.kind().is_array()) {
             self.arrays_due.insert(id);
@@ -193,7 +219,7 @@ impl Transition<'_> {
         }
     }
 
-    fn on_unsatisfiable(&mut self, id: JobId, reason: &str) {
+    pub(super) fn on_unsatisfiable(&mut self, id: JobId, reason: &str) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };

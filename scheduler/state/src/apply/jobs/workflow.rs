@@ -59,11 +59,15 @@ impl Transition<'_> {
 
         let tolerates_unknown_ids =
             JobKind::from_spec(&spec).is_slurm() && self.state.cluster_version >= RELEASE_0_3;
+        let source_key = job.spec.checkpoint.source_name();
         let mut is_one_met = false;
         for (after, target) in job.after.iter().zip(&graph.edges[index]) {
             let when = after.when;
             if let Some(target) = *target {
                 let job = ids[target];
+                if source_key == Some(after.name.as_str()) {
+                    spec.checkpoint.set_source_job(job);
+                }
                 spec.starts.after.push(JobDependency { job, when });
                 continue;
             }
