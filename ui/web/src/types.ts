@@ -139,6 +139,7 @@ export interface Job extends Summary {
     nodes: string[];
   }[];
   checkpoints: { step: number; path: string; bytes: number; save_seconds: number }[];
+  durable?: { url: string; last_step: number | null; uploading_step: number | null; error: string | null } | null;
   better_request: { key: string; value: string; because: string }[];
   curves: Curves;
   ledger: Ledger | null;

@@ -219,6 +219,14 @@ test("10,000 nodes are paged and filtered", async (t) => {
   assert.equal(await page.locator("tbody tr").count(), 1);
 });
 
+test("a job shows its last durable step", async (t) => {
+  const durable = { url: "s3://lab/run", last_step: 100, uploading_step: null, error: MARKUP };
+  await replaceIn(t, `jobs/${ids.gang}`, () => ({ durable }));
+  await open(`jobs/${ids.gang}`);
+  await page.locator("dt:text-is('Last durable step') + dd").getByText("100", { exact: true }).waitFor();
+  await checkMarkupAndAxe("a durable step");
+});
+
 test("a pool shows its pause, cost and instances", async (t) => {
   const rental = { instance_type: "p4d.24xlarge", zone: "a", capacity_type: "spot", price_per_hour: 12 };
   const pool = {

@@ -127,6 +127,16 @@ function Accounts({ job }: { job: Job }): JSX.Element {
         )}
       </Card>
       <Card title="Checkpoints">
+        {job.durable && (
+          <Facts
+            of={[
+              ["Last durable step", job.durable.last_step === null ? "none" : count(job.durable.last_step)],
+              ["Uploading step", job.durable.uploading_step !== null && count(job.durable.uploading_step)],
+              ["Store", job.durable.url],
+              ["Store error", job.durable.error],
+            ]}
+          />
+        )}
         {job.checkpoints.length ? (
           <Table
             name="Retained checkpoints"
