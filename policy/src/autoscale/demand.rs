@@ -27,6 +27,8 @@ pub(super) struct NodeDemand<'v> {
     pub(super) what_if: WhatIfCluster,
     /// How many more nodes each pool may launch.
     pub(super) headroom: BTreeMap<&'v str, u32>,
+    /// The pools that lack room for all waiting jobs, so that a job which gives up its turn may not get another.
+    pub(super) crowded: BTreeSet<&'v str>,
     /// The offering of each hypothetical node.
     imagined: BTreeMap<NodeId, usize>,
     /// Hypothetical nodes that are neither booting nor part of a launch.
@@ -47,6 +49,7 @@ impl<'v> NodeDemand<'v> {
             offerings,
             what_if: WhatIfCluster::new(view),
             headroom: BTreeMap::new(),
+            crowded: BTreeSet::new(),
             imagined: BTreeMap::new(),
             unclaimed: BTreeSet::new(),
             launches: Vec::new(),

@@ -171,7 +171,9 @@ impl SpotMover {
                 return placed;
             }
             // Nodes that could not be rented again are not given up.
-            RentalChoice::WaitFor(_) if !current.pool.is_available(current.offering, now_ms) => {}
+            RentalChoice::WaitFor(_)
+                if !current.pool.is_available(current.offering, now_ms)
+                    || demand.crowded.contains(current.pool.name.as_str()) => {}
             RentalChoice::WaitFor(index) => {
                 review.is_leaving = true;
                 review.waits_for = Some(offerings[fits[index].offering].pool.name.clone());

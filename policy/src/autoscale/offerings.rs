@@ -23,7 +23,9 @@ pub(super) struct PricedOffering<'v> {
 pub(super) struct OfferingFit {
     pub(super) offering: usize,
     pub(super) nodes: u32,
-    /// The job's part of the hourly price, if its peers share the nodes.
+    /// The job's part of the nodes, if its peers share them.
+    pub(super) share: f64,
+    /// The hourly price of that part.
     pub(super) price: f64,
 }
 
@@ -151,6 +153,7 @@ impl PricedOffering<'_> {
         (nodes <= self.pool.max_nodes).then_some(OfferingFit {
             offering: index,
             nodes,
+            share: (share * peers).ceil() / peers,
             price: self.price * (share * peers).ceil() / peers,
         })
     }

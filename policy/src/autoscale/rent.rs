@@ -73,6 +73,7 @@ impl<'s, 'v> RentalScan<'s, 'v> {
             return scan;
         }
         let jobs = unplaced_jobs(demand);
+        demand.crowded = crowded_pools(demand, &jobs);
         let mut owned = OwnedGpus::new(forecasts, demand.what_if.view());
         scan.serve(demand, &mut owned, jobs.clone());
         combine_offerings(demand, &jobs);
@@ -147,7 +148,14 @@ impl<'s, 'v> RentalScan<'s, 'v> {
         }));
         let now_ms = demand.view.now_ms;
         let SpotMarket { adviser, model, .. } = &mut *self.market;
-        let decision = adviser.decide(model, &rental, &candidates, now_ms);
+        let mut decision = adviser.decide(model, &rental, &candidates, now_ms);
+        if rental.slack_ms.is_some()
+            && matches!(decision.choice, RentalChoice::WaitFor(index) if index < fits.len())
+            && is_on_demand_crowded(demand, fits)
+        {
+            rental.slack_ms = Some(0);
+            decision = adviser.decide(model, &rental, &candidates, now_ms);
+        }
         if let Some(index) = decision.probe {
             self.probes.insert(job.id, fits[index]);
         }
@@ -241,6 +249,33 @@ impl<'s, 'v> RentalScan<'s, 'v> {
                 .extend(idle.get(pool).into_iter().flatten().skip(room as usize));
         }
     }
+}
+
+fn crowded_pools<'v>(demand: &NodeDemand<'v>, jobs: &[UnplacedJob]) -> BTreeSet<&'v str> {
+    let mut wanted: BTreeMap<&str, f64> = BTreeMap::new();
+    let mut crowded = BTreeSet::new();
+    for unplaced in jobs {
+        let Some(fit) = unplaced
+            .fits
+            .iter()
+            .min_by(|a, b| a.price.total_cmp(&b.price))
+        else {
+            continue;
+        };
+        let pool = demand.offerings[fit.offering].pool;
+        let nodes = wanted.entry(&pool.name).or_default();
+        *nodes += fit.share;
+        if nodes.round() > f64::from(demand.headroom_of(pool)) {
+            crowded.insert(pool.name.as_str());
+        }
+    }
+    crowded
+}
+
+/// True if the deadline mask could find no room for a job that waits now.
+fn is_on_demand_crowded(demand: &NodeDemand, fits: &[OfferingFit]) -> bool {
+    let mut offerings = fits.iter().map(|fit| &demand.offerings[fit.offering]);
+    offerings.all(|priced| priced.is_spot() || demand.crowded.contains(priced.pool.name.as_str()))
 }
 
 /// Returns the jobs that got no place.

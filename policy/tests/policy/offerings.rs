@@ -400,3 +400,22 @@ fn minimum_gives_way_to_a_gang_that_needs_the_whole_pool() {
     cloud.add_node(small_on_demand);
     assert_eq!(cloud.round_after(10).replaced_nodes.len(), 1);
 }
+
+fn deadline_job(cloud: &CloudFixture, spare_ms: u64) -> JobSpec {
+    let mut spec = spot_job();
+    spec.finish_by_ms = cloud.cluster.now_ms + spec.time_limit_ms + spare_ms;
+    spec
+}
+
+#[test]
+fn job_with_a_deadline_stops_waiting_before_its_pool_fills() {
+    let mut cloud = CloudFixture::new("fifo");
+    cloud.cluster.pools[0].max_nodes = 1;
+    let job = cloud.submit(deadline_job(&cloud, 72 * HOUR_MS));
+    cloud.refuse(OfferingId::is_spot);
+    assert!(cloud.round_after(10).launches.is_empty());
+    cloud.submit(lab::job(1, 8_000));
+    let plan = cloud.round_after(10);
+    assert_eq!(launches(&plan), ["1 large a on-demand"]);
+    assert_eq!(plan.launches[0].job, Some(job));
+}
