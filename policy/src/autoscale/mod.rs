@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use berth_planner::policy::{
     ClusterSnapshot, LaunchRequest, LearnedStateEntry, NodePool, Policy, PolicyAction, PolicyScope,
-    Proposal, StartEstimates,
+    Proposal, ProposedBundle, RemainingJobs, StartEstimates,
 };
 use berth_planner::{LearnedState, Node};
 use berth_types::pool::OfferingId;
@@ -451,6 +451,7 @@ impl Policy for Autoscale {
         if !self.has_pools || self.scope == PolicyScope::Background {
             return proposal;
         }
+        put_launched_jobs_first(view, &mut proposal);
         self.market.observe(view);
         self.track_idle_nodes(view);
         let is_due = self.next_scan_ms <= view.now_ms;
@@ -462,6 +463,39 @@ impl Policy for Autoscale {
         proposal.wake_ms = proposal.wake_ms.into_iter().chain(wake_ms).min();
         proposal
     }
+}
+
+/// Otherwise each arrival that the inner policy ranks higher would cost a job its new nodes, and another boot.
+fn put_launched_jobs_first(view: &ClusterSnapshot, proposal: &mut Proposal) {
+    if proposal.bundles.is_empty() {
+        return;
+    }
+    let state = &view.state;
+    let mut launched = BTreeSet::new();
+    for (name, instance) in &state.operations.instances {
+        if let Some(job) = instance.job
+            && state.job(job).is_some_and(|job| job.is_pending())
+            && instance.offering != OfferingId::default()
+            && state.node_named(name).is_none_or(|node| node.is_idle())
+        {
+            launched.insert(job);
+        }
+    }
+    if proposal.remaining == RemainingJobs::InQueueOrder {
+        let mut unnamed = launched.clone();
+        for action in proposal.bundles.iter().flat_map(|bundle| &bundle.actions) {
+            unnamed.remove(&action.job());
+        }
+        proposal
+            .bundles
+            .extend(unnamed.into_iter().map(ProposedBundle::start));
+    }
+    proposal
+        .bundles
+        .sort_by_key(|bundle| match bundle.actions.as_slice() {
+            [PolicyAction::Start { job, .. }] => !launched.contains(job),
+            _ => true,
+        });
 }
 
 fn is_in_site_file(view: &ClusterSnapshot, pool: &NodePool) -> bool {

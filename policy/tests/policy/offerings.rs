@@ -10,7 +10,8 @@ use berth_planner::policy::{
 use berth_planner::{LearnedState, Plan, PlanLimits, decide, live_placements};
 use berth_policy::PolicyGuard;
 use berth_state::command::Command;
-use berth_types::pool::{CapacityType, CloudFacts, OfferingId};
+use berth_state::operations::OperationStep;
+use berth_types::pool::{CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance};
 use berth_types::{JobId, JobSpec, NodeDrain, NodeSpec, PolicyMode, QueueChange};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -418,4 +419,30 @@ fn job_with_a_deadline_stops_waiting_before_its_pool_fills() {
     let plan = cloud.round_after(10);
     assert_eq!(launches(&plan), ["1 large a on-demand"]);
     assert_eq!(plan.launches[0].job, Some(job));
+}
+
+#[test]
+fn shorter_job_does_not_take_the_node_that_was_launched_for_another() {
+    for name in ["sjf", "learned"] {
+        let mut cloud = CloudFixture::new(name);
+        let [long, short] = [24 * HOUR_MS, HOUR_MS].map(|time_limit_ms| {
+            cloud.submit(JobSpec {
+                time_limit_ms,
+                ..lab::job(1, 8_000)
+            })
+        });
+        cloud.add_large_node();
+        let record = PoolInstance {
+            pool: "p".into(),
+            phase: InstancePhase::Running,
+            offering: pool().offerings[0].id.clone(),
+            job: Some(long),
+            ..PoolInstance::default()
+        };
+        let step = OperationStep::SetInstance("p-1".into(), Some(Box::new(record)));
+        cloud.cluster.commit_ok(Command::RecordOperation(step));
+        let plan = cloud.round_after(10);
+        assert_eq!(lab::started_jobs(&plan), [long], "{name}");
+        assert_eq!(plan.launches[0].job, Some(short), "{name}");
+    }
 }
