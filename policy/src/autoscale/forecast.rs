@@ -13,6 +13,8 @@ use berth_types::{JobId, NodeId};
 
 use super::offerings::{OfferingFit, PricedOffering};
 use crate::duration;
+use crate::learned::placement::speeds::{FamilySpeedModel, family_key_of};
+use crate::learned::placement::stored_speeds;
 use crate::learned::runtimes::OVERSHOOT;
 
 /// A job without a prediction is taken to run as long again as it has, and at least this long.
@@ -25,6 +27,7 @@ pub(super) struct JobForecasts<'v> {
     view: &'v ClusterSnapshot,
     runtimes: Option<&'v RuntimePredictions>,
     ends_ms: OnceCell<BTreeMap<JobId, u64>>,
+    speeds: OnceCell<FamilySpeedModel>,
 }
 
 impl<'v> JobForecasts<'v> {
@@ -33,6 +36,7 @@ impl<'v> JobForecasts<'v> {
             view,
             runtimes,
             ends_ms: OnceCell::new(),
+            speeds: OnceCell::new(),
         }
     }
 
@@ -112,6 +116,27 @@ impl<'v> JobForecasts<'v> {
         ReclaimLoss::Work { lost_ms }
     }
 
+    /// The measured speed of the job's family on each fit. Neither a data sheet nor a guessed price is a reason to rent
+    /// faster GPUs.
+    fn family_speeds(
+        &self,
+        job: &Job,
+        fits: &[OfferingFit],
+        offerings: &[PricedOffering<'_>],
+    ) -> Vec<Option<f64>> {
+        if job.spec.min_milligpu() == 0 || !job.kind().runs_to_completion() {
+            return Vec::new();
+        }
+        let model = self.speeds.get_or_init(|| stored_speeds(self.view));
+        let speeds = model.for_family(family_key_of(job));
+        let speed_on = |fit: &OfferingFit| {
+            let offering = offerings[fit.offering].offering;
+            let speed = &speeds[model.index_of(&offering.template.gpus.first()?.model)?];
+            (speed.is_measured && offering.price_per_hour.is_some()).then(|| speed.log.exp())
+        };
+        fits.iter().map(speed_on).collect()
+    }
+
     /// Returns one candidate for each fit. The slowest has speed 1, since the time limit must hold on all of them.
     pub(super) fn candidates<'o>(
         &self,
@@ -135,7 +160,11 @@ impl<'v> JobForecasts<'v> {
                 .goodput(&configuration)
                 .filter(|goodput| *goodput > 0.0)
         };
-        let goodputs: Vec<Option<f64>> = fits.iter().map(goodput).collect();
+        let mut goodputs: Vec<Option<f64>> = fits.iter().map(goodput).collect();
+        let by_family = self.family_speeds(job, fits, offerings);
+        if by_family.iter().flatten().count() > goodputs.iter().flatten().count() {
+            goodputs = by_family;
+        }
         let slowest = goodputs
             .iter()
             .flatten()

@@ -37,6 +37,7 @@ pub use conditions::FAULT_HAZARDS;
 pub(super) use evaluation::{JobPrediction, MIN_MOVE_SPEEDUP};
 pub(super) use measurements::PlacementMeasurements;
 pub use measurements::measured_speeds;
+pub(crate) use measurements::stored_speeds;
 pub(crate) use recorder::ChoiceRecorder;
 
 /// A running job's first candidate is the placement that it has now.

@@ -9,6 +9,7 @@ use berth_planner::policy::{
 };
 use berth_planner::{LearnedState, Plan, PlanLimits, decide, live_placements};
 use berth_policy::PolicyGuard;
+use berth_policy::learned::placement::speeds::{FamilySpeedModel, RateSource, SpeedMeasurement};
 use berth_state::command::Command;
 use berth_state::operations::OperationStep;
 use berth_types::pool::{CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance};
@@ -444,5 +445,34 @@ fn shorter_job_does_not_take_the_node_that_was_launched_for_another() {
         let plan = cloud.round_after(10);
         assert_eq!(lab::started_jobs(&plan), [long], "{name}");
         assert_eq!(plan.launches[0].job, Some(short), "{name}");
+    }
+}
+
+#[test]
+fn dearer_gpus_are_rented_if_the_family_is_measured_to_be_that_much_faster() {
+    for (speedup, zone) in [(1.2_f64, "a"), (4.0, "b")] {
+        let mut cloud = CloudFixture::new("fifo");
+        let dearer = &mut cloud.cluster.pools[0].offerings[2];
+        dearer.price_per_hour = Some(16.0);
+        Arc::make_mut(&mut dearer.template).gpus = lab::node("", 8, "h100").gpus;
+        let mut speeds = FamilySpeedModel::default();
+        speeds.set_models(&[("a100", 0), ("h100", 0)].into());
+        for (model, log_rate) in [("a100", 0.0), ("h100", speedup.ln())].repeat(3) {
+            speeds.learn(&SpeedMeasurement {
+                family: "bert",
+                user: "ann",
+                model,
+                setup: 1,
+                source: RateSource::Steps,
+                log_rate,
+            });
+        }
+        let mut updates = Vec::new();
+        speeds.export_state(&mut updates);
+        cloud.cluster.commit_ok(Command::RecordNotes(updates));
+        let mut spec = lab::job(1, 8_000);
+        spec.labels.insert("family".into(), "bert".into());
+        cloud.submit(spec);
+        assert_eq!(cloud.round_after(10).launches[0].offering.zone, zone);
     }
 }

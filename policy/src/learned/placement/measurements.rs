@@ -32,6 +32,8 @@ pub(in crate::learned) struct PlacementMeasurements {
     conditions: ConditionTracker,
     /// Node shapes as of the previous snapshot.
     shapes: OrdMap<Arc<NodeShape>, u32>,
+    /// The [`offered_models`] of that snapshot.
+    offered: Vec<String>,
     /// The number of GPU kinds that differ in model or memory.
     gpu_kinds: usize,
     now_ms: u64,
@@ -51,12 +53,14 @@ impl PlacementMeasurements {
         self.observed_since_ms.get_or_insert(view.now_ms);
         self.arrivals.advance(view.now_ms as f64 / 1000.0);
         self.conditions.observe(view);
-        if !self.shapes.ptr_eq(&view.state.shapes) {
+        let offered = offered_models(view);
+        if !self.shapes.ptr_eq(&view.state.shapes) || !offered.keys().eq(&self.offered) {
             self.shapes = view.state.shapes.clone();
             let gpus = self.shapes.keys().flat_map(|shape| shape.gpus.keys());
             let models_with_gib = gpus.map(|(model, bytes)| (model, bytes >> 30));
             self.gpu_kinds = BTreeSet::from_iter(models_with_gib).len();
-            Arc::make_mut(&mut self.speeds).set_models(&gpu_models(&view.state));
+            Arc::make_mut(&mut self.speeds).set_models(&all_models(&view.state, &offered));
+            self.offered = offered.into_keys().collect();
         }
     }
 
@@ -276,6 +280,38 @@ fn gpu_models(state: &State) -> BTreeMap<&str, u64> {
         *max_bytes = u64::max(*max_bytes, *bytes);
     }
     models
+}
+
+/// The GPU models of pools' instance types, with their memory. Runs on them are compared even if their nodes never
+/// exist at the same time.
+fn offered_models(view: &ClusterSnapshot) -> BTreeMap<String, u64> {
+    let mut models = BTreeMap::new();
+    for offering in view.pools.iter().flat_map(|pool| &pool.offerings) {
+        if !offering.id.instance_type.is_empty()
+            && let Some(gpu) = offering.template.gpus.first()
+        {
+            models.insert(gpu.model.to_ascii_lowercase(), gpu.mem_bytes);
+        }
+    }
+    models
+}
+
+fn all_models<'a>(state: &'a State, offered: &'a BTreeMap<String, u64>) -> BTreeMap<&'a str, u64> {
+    let mut models = gpu_models(state);
+    for (model, bytes) in offered {
+        models.entry(model.as_str()).or_insert(*bytes);
+    }
+    models
+}
+
+/// The families' speeds in the learned state, on the models that the cluster has or could rent.
+pub(crate) fn stored_speeds(view: &ClusterSnapshot) -> FamilySpeedModel {
+    let mut speeds = FamilySpeedModel::default();
+    speeds.set_models(&all_models(&view.state, &offered_models(view)));
+    if speeds.models().len() > 1 {
+        speeds.restore_state(&view.state.learned_state);
+    }
+    speeds
 }
 
 /// Returns a function that gives a job's learned speed on each GPU model, keyed by lower-case model name.

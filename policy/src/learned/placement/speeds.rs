@@ -115,7 +115,7 @@ pub struct FamilySpeedModel {
     models: Vec<ModelPrior>,
 }
 
-pub(super) fn family_key_of(job: &Job) -> u64 {
+pub(crate) fn family_key_of(job: &Job) -> u64 {
     name_key(&priors::family_of(job))
 }
 
@@ -128,7 +128,7 @@ impl FamilySpeedModel {
         &self.models
     }
 
-    pub(super) fn index_of(&self, name: &str) -> Option<usize> {
+    pub(crate) fn index_of(&self, name: &str) -> Option<usize> {
         self.models
             .iter()
             .position(|model| model.name.eq_ignore_ascii_case(name))
@@ -310,7 +310,7 @@ impl FamilySpeedModel {
         self.families.is_dirty() || self.corrections.is_dirty()
     }
 
-    pub(super) fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
+    pub fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
         self.families.export_state(SPEEDS_SUBJECT, updates);
         self.corrections.export_state(MODELS_SUBJECT, updates);
     }
