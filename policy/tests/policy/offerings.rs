@@ -7,13 +7,15 @@ use berth_planner::policy::{
     CapacityObservation, CapacityOutcome, ClusterSnapshot, LaunchRequest, NodePool, POOL_LABEL,
     Policy, PoolOffering,
 };
-use berth_planner::{LearnedState, Plan, PlanLimits, decide, live_placements};
+use berth_planner::{LearnedState, Plan, PlanLimits, deadline_slack_ms, decide, live_placements};
 use berth_policy::PolicyGuard;
 use berth_policy::learned::placement::speeds::{FamilySpeedModel, RateSource, SpeedMeasurement};
 use berth_state::command::Command;
 use berth_state::operations::OperationStep;
 use berth_types::pool::{CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance};
-use berth_types::{JobId, JobSpec, NodeDrain, NodeSpec, PolicyMode, QueueChange};
+use berth_types::{
+    ArraySpec, IndexRanges, JobId, JobSpec, NodeDrain, NodeSpec, PolicyMode, QueueChange,
+};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
@@ -141,21 +143,26 @@ impl CloudFixture {
         }
     }
 
+    fn observe(&mut self, offering: &OfferingId, outcome: CapacityOutcome) {
+        self.observations.push(CapacityObservation {
+            seq: self.observations.len() as u64,
+            at_ms: self.cluster.now_ms,
+            pool: "p".into(),
+            offering: offering.clone(),
+            outcome,
+            count: 1,
+        });
+    }
+
     fn refuse(&mut self, is_refused: impl Fn(&OfferingId) -> bool) {
-        let now_ms = self.cluster.now_ms;
-        for offering in &mut self.cluster.pools[0].offerings {
+        let mut offerings = std::mem::take(&mut self.cluster.pools[0].offerings);
+        for offering in &mut offerings {
             if is_refused(&offering.id) {
-                offering.unavailable_until_ms = now_ms + 180_000;
-                self.observations.push(CapacityObservation {
-                    seq: self.observations.len() as u64,
-                    at_ms: now_ms,
-                    pool: "p".into(),
-                    offering: offering.id.clone(),
-                    outcome: CapacityOutcome::Refused,
-                    count: 1,
-                });
+                offering.unavailable_until_ms = self.cluster.now_ms + 180_000;
+                self.observe(&offering.id, CapacityOutcome::Refused);
             }
         }
+        self.cluster.pools[0].offerings = offerings;
     }
 }
 
@@ -475,4 +482,83 @@ fn dearer_gpus_are_rented_if_the_family_is_measured_to_be_that_much_faster() {
         cloud.submit(spec);
         assert_eq!(cloud.round_after(10).launches[0].offering.zone, zone);
     }
+}
+
+#[test]
+fn array_starts_an_empty_pool_for_as_many_members_as_may_run() {
+    for (limit, nodes) in [(0, 5), (2, 2)] {
+        let mut cloud = CloudFixture::new("fifo");
+        let mut spec = lab::job(1, 8_000);
+        spec.array = Some(Box::new(ArraySpec {
+            indices: IndexRanges::from_sorted(0..5),
+            limit,
+            ..ArraySpec::default()
+        }));
+        cloud.submit(spec);
+        let plan = cloud.round_after(10);
+        assert_eq!(launches(&plan), vec!["1 large a on-demand"; nodes]);
+        cloud.grant(&plan);
+        assert_eq!(cloud.round_after(10).stats.starts, nodes);
+    }
+}
+
+#[test]
+fn job_without_slack_works_on_spot_until_its_on_demand_node_is_ready() {
+    let mut cloud = CloudFixture::new("fifo");
+    let job = cloud.submit(deadline_job(&cloud, HOUR_MS));
+    cloud.add_node(&pool().offerings[1].id);
+    assert_eq!(cloud.round_after(10).stats.starts, 1);
+    let view = cloud.cluster.view();
+    cloud.cluster.now_ms += deadline_slack_ms(&view, &view.state.jobs[&job]).unwrap();
+    let launch = cloud.round_after(0);
+    assert_eq!(launches(&launch), ["1 large a on-demand"]);
+    assert!(launch.bundles.is_empty());
+    cloud.grant(&launch);
+    assert_eq!(cloud.round_after(60).stats.evictions, 1);
+    cloud.cluster.finish_evictions();
+    cloud.round_after(10);
+    let state = &cloud.cluster.state;
+    assert_eq!(
+        live_placements(&state.jobs[&job])[0].node,
+        state.node_ids["p-2"]
+    );
+}
+
+#[test]
+fn jobs_share_one_probe_of_capacity_that_often_ends_at_once() {
+    const STEP_MS: u64 = 600_000;
+    let mut cloud = CloudFixture::new("fifo");
+    let pool = &mut cloud.cluster.pools[0];
+    pool.boot_ms = 2 * STEP_MS;
+    pool.offerings.truncate(2);
+    pool.offerings[0].price_per_hour = Some(6.0);
+    let spot = pool.offerings[1].id.clone();
+    for lifetime_ms in [STEP_MS, STEP_MS, STEP_MS, 10 * HOUR_MS].repeat(30) {
+        cloud.observe(&spot, CapacityOutcome::Granted);
+        cloud.cluster.now_ms += lifetime_ms;
+        cloud.observe(&spot, CapacityOutcome::Reclaimed);
+        cloud.cluster.now_ms += STEP_MS;
+    }
+    // An hour of slack remains beside the two boots that the mask reserves.
+    let spec = deadline_job(&cloud, HOUR_MS + 4 * STEP_MS);
+    let jobs = [spec.clone(), spec].map(|spec| {
+        cloud.add_large_node();
+        cloud.submit(spec)
+    });
+    cloud.round_after(0);
+    for job in jobs {
+        cloud.cluster.report_checkpoint(job);
+    }
+    let plan = cloud.round_after(10);
+    assert_eq!(launches(&plan), ["1 large a spot"]);
+    assert!(plan.launches[0].probe && plan.bundles.is_empty());
+    cloud.observe(&spot, CapacityOutcome::Granted);
+    cloud.observe(&spot, CapacityOutcome::Released);
+    assert!(
+        cloud
+            .round_after(60)
+            .launches
+            .iter()
+            .all(|launch| !launch.probe)
+    );
 }
