@@ -59,8 +59,6 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long shutdown waits for disk writes. Writes that are still pending then were never acknowledged.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The fallback policy never fails, and considers only queue order.
-const FALLBACK_POLICY: &str = "fifo";
 
 #[derive(Debug, Error)]
 pub enum StartError {
@@ -349,7 +347,8 @@ fn start_threads(
     let deadline = config.timeouts.policy;
     let policy = berth_baselines::guarded_by_name(&configured, |inner| with_guard(inner, deadline))
         .map_err(|e| StartError::Setting(e.to_string()))?;
-    let fallback = policy_by_name(FALLBACK_POLICY)?;
+    let fallbacks = berth_baselines::emergency_policies(&configured)
+        .map_err(|e| StartError::Setting(e.to_string()))?;
 
     let store = open_store(config)?;
     let (leader, leader_rx) = watch::channel(LeaderStatus::default());
@@ -370,11 +369,13 @@ fn start_threads(
     let (storage, storage_thread) = storage::start(store.log, disk_space, inbox.clone())?;
     let (snapshots, snapshot_thread) = snapshots::start(history.clone(), inbox.clone())?;
     let peers = connect_peers(config, listen_addr, &shared);
+    let limits = store.limits;
+    let planning = PolicyThread::start(policy, background, fallbacks, limits, deadline, inbox)?;
     let sinks = EffectSinks {
         storage,
         history,
         snapshots,
-        planning: PolicyThread::start(policy, background, fallback, store.limits, deadline, inbox)?,
+        planning,
         peers,
         leader,
         masters,

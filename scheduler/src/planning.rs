@@ -32,11 +32,11 @@ pub(crate) struct PolicyThread {
 }
 
 impl PolicyThread {
-    /// Starts the thread. `fallback` answers a round in which `policy` panicked.
+    /// Starts the thread. `fallbacks` are tried in turn in a round in which `policy` panicked.
     pub(crate) fn start(
         policy: Box<dyn Policy>,
         background: BackgroundPlanner,
-        fallback: Box<dyn Policy>,
+        fallbacks: Vec<Box<dyn Policy>>,
         limits: PlanLimits,
         deadline: Duration,
         inbox: InboxSender,
@@ -45,7 +45,7 @@ impl PolicyThread {
         let mut worker = PolicyWorker {
             background: BackgroundThread::start(background, limits.clone())?,
             policy,
-            fallback,
+            fallbacks,
             limits,
             planner: Planner::with_background_passes(LARGE_CLUSTER_SIZE),
             inbox,
@@ -106,7 +106,7 @@ impl PolicyThread {
 
 struct PolicyWorker {
     policy: Box<dyn Policy>,
-    fallback: Box<dyn Policy>,
+    fallbacks: Vec<Box<dyn Policy>>,
     limits: PlanLimits,
     planner: Planner,
     background: BackgroundThread,
@@ -140,14 +140,21 @@ impl PolicyWorker {
         }
     }
 
-    /// Returns `None` if both the policy and the fallback panic.
+    /// Returns `None` if the policy and all fallbacks panic.
     fn plan(&mut self, view: &ClusterSnapshot) -> Option<Plan> {
         let name = self.policy.name().to_owned();
         let planner = &mut self.planner;
         let limits = &self.limits;
         try_plan(planner, &name, self.policy.as_mut(), view, limits).or_else(|| {
-            let fallback = self.fallback.as_mut();
-            try_plan(planner, "the fallback", fallback, view, limits)
+            // A fallback sees few rounds, and must not overwrite what the policy has learned.
+            let limits = PlanLimits {
+                export_learned_state: false,
+                ..limits.clone()
+            };
+            let mut fallbacks = self.fallbacks.iter_mut();
+            fallbacks.find_map(|fallback| {
+                try_plan(planner, "the fallback", fallback.as_mut(), view, &limits)
+            })
         })
     }
 }

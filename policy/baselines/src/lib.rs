@@ -38,8 +38,8 @@ pub use pollux::Pollux;
 pub use qssf::Qssf;
 pub use random::RandomFit;
 pub use registry::{
-    NAMES, by_name, by_name_with_files, by_name_with_workload, guarded_by_name, sizes_pools,
-    with_autoscaling,
+    NAMES, by_name, by_name_with_files, by_name_with_workload, emergency_policies, guarded_by_name,
+    sizes_pools, with_autoscaling,
 };
 pub use sia::Sia;
 pub use sjf::Sjf;

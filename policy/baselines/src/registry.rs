@@ -158,6 +158,13 @@ pub fn guarded_by_name(
     }
 }
 
+/// What a master tries in turn if its policy `text` panics: `fifo` under the same autoscaler, and `fifo` alone in case
+/// the autoscaler is at fault.
+pub fn emergency_policies(text: &str) -> Result<Vec<Box<dyn Policy>>, PolicyNameError> {
+    let fifo = by_name("fifo")?;
+    Ok(vec![guarded_by_name(text, |_| fifo)?, by_name("fifo")?])
+}
+
 /// Makes a policy report its full name, including its settings.
 struct NamedPolicy {
     name: String,

@@ -562,3 +562,16 @@ fn jobs_share_one_probe_of_capacity_that_often_ends_at_once() {
             .all(|launch| !launch.probe)
     );
 }
+
+#[test]
+fn emergency_policy_sizes_pools_with_the_configured_settings() {
+    let mut cloud = CloudFixture::new("fifo");
+    cloud.policy = berth_baselines::emergency_policies("autoscale:idle=20+las")
+        .unwrap()
+        .remove(0);
+    cloud.add_large_node();
+    assert_eq!(cloud.round_after(10).pools["p"], 1);
+    assert_eq!(cloud.round_after(20).pools["p"], 0);
+    cloud.submit(lab::job(2, 8_000));
+    assert_eq!(launches(&cloud.round_after(10)), ["1 large a on-demand"]);
+}
