@@ -17,6 +17,7 @@ const MINUTE_MS: u64 = 60_000;
 #[derive(Default)]
 struct SpotOnly {
     probes_first: bool,
+    asks_for_two_first: bool,
     /// Observations, with their minutes.
     seen: Vec<(u64, CapacityOutcome)>,
 }
@@ -39,13 +40,14 @@ impl Policy for SpotOnly {
         let spot = &pool.offerings[1];
         if !view.state.pending.is_empty()
             && pool.nodes + pool.provisioning == 0
-            && pool.is_available(spot, view.now_ms)
+            && pool.max_launch_size(spot, view.now_ms) > 0
         {
-            proposal.pools.insert(pool.name.clone(), 1);
+            let count = 1 + u32::from(std::mem::take(&mut self.asks_for_two_first));
+            proposal.pools.insert(pool.name.clone(), count);
             proposal.launches.push(LaunchRequest {
                 pool: pool.name.clone(),
                 offering: spot.id.clone(),
-                count: 1,
+                count,
                 job: None,
                 probe: std::mem::take(&mut self.probes_first),
             });
@@ -133,4 +135,16 @@ fn deadline_is_kept_on_demand_after_days_without_spot() {
     assert!(end_ms <= deadline_minutes * MINUTE_MS, "{end_ms}");
     let usage = &outcome.nodes[0];
     assert_eq!((usage.granted, usage.spot_node_ms), (1, 0));
+}
+
+#[test]
+fn refusal_leaves_the_offering_open_to_a_smaller_launch() {
+    let mut settings = settings(&[true], 5, 0);
+    std::sync::Arc::make_mut(&mut settings.cluster).pools[0].quota_nodes = Some(1);
+    let mut policy = SpotOnly {
+        asks_for_two_first: true,
+        ..SpotOnly::default()
+    };
+    simulate(&settings, &mut policy);
+    assert_eq!(policy.seen, [(0, Refused), (0, Granted)]);
 }

@@ -33,8 +33,16 @@ struct RentedOffering {
     config: SimOffering,
     template: Arc<NodeSpec>,
     unavailable_until_ms: u64,
+    /// The most nodes that a launch may ask for until then.
+    reduced_launch_size: u32,
     /// The billed time of the instances that have ended.
     billed_ms: u64,
+}
+
+impl RentedOffering {
+    fn can_launch(&self, count: u32, now_ms: u64) -> bool {
+        self.unavailable_until_ms <= now_ms || count <= self.reduced_launch_size
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +79,7 @@ impl PoolRentals {
                 config: offering.clone(),
                 template: Arc::new(template),
                 unavailable_until_ms: 0,
+                reduced_launch_size: 0,
                 billed_ms: 0,
             });
         }
@@ -93,9 +102,9 @@ impl PoolRentals {
 
     /// All on-demand offerings of a pool cost the same.
     fn available_on_demand(&self, now_ms: u64) -> Option<usize> {
-        self.offerings.iter().position(|offering| {
-            !offering.config.id.is_spot() && offering.unavailable_until_ms <= now_ms
-        })
+        self.offerings
+            .iter()
+            .position(|offering| !offering.config.id.is_spot() && offering.can_launch(1, now_ms))
     }
 
     /// Replaces the node time and the cost by what the provider bills.
@@ -128,6 +137,7 @@ impl PoolRentals {
                 template: Arc::clone(&offering.template),
                 price_per_hour: Some(offering.config.price_per_hour),
                 unavailable_until_ms: offering.unavailable_until_ms,
+                reduced_launch_size: offering.reduced_launch_size,
                 ..PoolOffering::default()
             });
         }
@@ -292,13 +302,13 @@ impl SimEngine<'_> {
         Ok(changed)
     }
 
-    /// Returns whether all `count` nodes are granted. A refusal pauses the offering.
+    /// Returns whether all `count` nodes are granted. A refusal pauses the offering's launches of that size and above.
     fn ask_provider(&mut self, pool: usize, offering: usize, count: u32, now_ms: u64) -> bool {
         let config = &self.settings.cluster.pools[pool];
         let state = &mut self.pools.states[pool];
         let rented = &mut state.rentals.offerings[offering];
         // An earlier launch of the same plan was refused.
-        if now_ms < rented.unavailable_until_ms {
+        if !rented.can_launch(count, now_ms) {
             return false;
         }
         let limit = config
@@ -316,6 +326,7 @@ impl SimEngine<'_> {
         }
         let until_ms = now_ms.saturating_add(REFUSAL_PAUSE_MS);
         rented.unavailable_until_ms = until_ms;
+        rented.reduced_launch_size = count.saturating_sub(1);
         state.usage.denied += 1;
         self.pools.cached = None;
         self.pools
