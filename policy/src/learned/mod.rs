@@ -410,15 +410,13 @@ impl Policy for LearnedPolicy {
         }
         self.start_estimator.record_errors(view);
 
-        let capacity = self.cache.take(&view.state);
         let estimates = self.start_estimator.estimate_starts(
             view,
             PendingRanking::new(&mut self.backlog, view, &|_| true),
-            &capacity,
+            &mut self.cache,
             &self.started,
             &self.declined_offers,
         );
-        self.cache.put_back(capacity);
         Some(estimates)
     }
 

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use berth_placement::OfferKind;
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, StartEstimate, StartEstimates};
 use berth_planner::{
-    ClusterCapacity, Job, JobEvent, LearnedState, MAX_WAIT_REASONS, Node, RequestShape, ShapeTable,
+    CapacityCache, ClusterCapacity, Job, JobEvent, LearnedState, MAX_WAIT_REASONS, Node,
+    RequestShape, ShapeTable,
 };
 use berth_types::{ExpectedStart, JobId, MILLI, NO_LIMIT};
 
@@ -323,11 +324,13 @@ impl StartEstimator {
         &mut self,
         view: &'v ClusterSnapshot,
         mut ranking: PendingRanking<'v, '_>,
-        capacity: &ClusterCapacity,
+        cache: &mut CapacityCache,
         started: &BTreeSet<JobId>,
         declined_offers: &BTreeMap<JobId, OfferKind>,
     ) -> StartEstimates {
+        let capacity = cache.take(&view.state);
         let mut shapes = ShapeTable::new();
+        let mut fits_by_shape = BTreeMap::new();
         let mut estimates = StartEstimates::new();
         let mut pools_by_key: BTreeMap<PoolKey<'v>, [SimulatedPool; SCENARIOS]> = BTreeMap::new();
         for (ahead, (id, head)) in (0..).zip(in_planner_order(view, &mut ranking)) {
@@ -344,17 +347,22 @@ impl StartEstimator {
             };
 
             let job = head.job;
-            let shape_id = shapes.intern(&job.spec, capacity);
+            let shape_id = shapes.intern(&job.spec, &capacity);
             let shape = shapes.get(shape_id);
             let key = PoolKey::new(view, job, shape);
             let lacks_pool = pools_by_key.len() >= MAX_POOLS && !pools_by_key.contains_key(&key);
             if started.contains(&id) || lacks_pool {
                 continue;
             }
+            // Enough GPUs in total do not help a job that needs other nodes.
+            let fits = fits_by_shape.entry(shape_id);
+            if !*fits.or_insert_with(|| cache.fits_when_empty(shape)) {
+                continue;
+            }
             let needed = key.demand_of(job);
             let pools = pools_by_key
                 .entry(key)
-                .or_insert_with_key(|key| build_pools(view, &mut ranking, capacity, shape, key));
+                .or_insert_with_key(|key| build_pools(view, &mut ranking, &capacity, shape, key));
             let remaining_s = sample_remaining_s(&mut ranking, job, view.now_ms);
             let estimate_s = median_start_s(pools, needed, &remaining_s);
             let Some(estimate_s) = estimate_s.filter(|wait_s| *wait_s < UNKNOWN_S) else {
@@ -372,6 +380,7 @@ impl StartEstimator {
             }
             position.expected = Some(self.calibrate(estimate_s, view.now_ms));
         }
+        cache.put_back(capacity);
         estimates
     }
 

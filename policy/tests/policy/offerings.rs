@@ -575,3 +575,14 @@ fn emergency_policy_sizes_pools_with_the_configured_settings() {
     cloud.submit(lab::job(2, 8_000));
     assert_eq!(launches(&cloud.round_after(10)), ["1 large a on-demand"]);
 }
+
+#[test]
+fn job_that_fits_no_present_nodes_gets_no_start_estimate() {
+    let mut cloud = CloudFixture::new("learned");
+    let gang = cloud.submit(lab::job(2, 8_000));
+    for in_each_zone in [0, 2] {
+        cloud.add_node(&pool().offerings[in_each_zone].id);
+    }
+    let estimates = cloud.round_after(10).start_estimates.unwrap();
+    assert_eq!(estimates[&gang].expected, None);
+}

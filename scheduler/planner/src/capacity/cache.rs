@@ -10,6 +10,8 @@ use imbl::ordmap::DiffItem;
 
 use crate::capacity::ClusterCapacity;
 use crate::capacity::free::CapacityMode;
+use crate::capacity::shape::RequestShape;
+use crate::place::fits_at_min_size;
 
 /// The capacity of the previous round.
 #[derive(Debug, Default)]
@@ -41,6 +43,11 @@ impl CapacityCache {
     /// Stores the capacity from [`take`](Self::take) again. It may have allocations, but no closed nodes.
     pub fn put_back(&mut self, capacity: ClusterCapacity) {
         self.capacity = Some(capacity);
+    }
+
+    /// True if the nodes of the last [`take`](Self::take) could run a request if nothing else ran.
+    pub fn fits_when_empty(&mut self, shape: &RequestShape<'_>) -> bool {
+        fits_at_min_size(self.empty_cluster(), shape, &mut 0)
     }
 
     /// Returns the capacity as if nothing ran. The caller must not allocate from it.
