@@ -4,7 +4,7 @@
 use berth_planner::ClusterSnapshot;
 use berth_state::{Eviction, Job, JobStart, PlanBundle};
 
-use super::rentals::must_leave_spot;
+use super::rentals::{has_spot, must_leave_spot};
 use super::{GuaranteeResult, same_team_queue};
 
 pub(super) fn check(view: &ClusterSnapshot, bundle: &PlanBundle) -> GuaranteeResult {
@@ -92,7 +92,8 @@ fn restart_violation(
         victim.borrowed_milligpu() > 0 && preemptors.iter().copied().any(reclaims_quota);
     let is_outranked = !is_resized && preemptors.iter().copied().any(outranks);
     let is_in_place = !eviction.keeps.is_empty();
-    if is_recalled || is_outranked || is_in_place || must_leave_spot(view, victim) {
+    let is_rescued = must_leave_spot(view, victim) && !has_spot(view, &restart.placements);
+    if is_recalled || is_outranked || is_in_place || is_rescued {
         return None;
     }
     optimisation_violation(view, eviction, victim)

@@ -12,22 +12,41 @@ pub(super) fn may_pass(
     waiting: &Job,
 ) -> bool {
     let nodes = || nodes_of(view, &start.placements);
-    let is_start_urgent = view
-        .state
-        .job(start.job)
-        .is_some_and(|job| is_urgent(view, job));
-    (plan.waits_for_spot.contains(&waiting.id) && nodes().any(is_on_demand))
-        || (is_urgent(view, waiting) && nodes().any(|node| node.admission.spot))
-        || (is_start_urgent && nodes().all(is_on_demand))
+    if is_urgent(view, waiting) {
+        if has_spot(view, &start.placements) {
+            return true;
+        }
+    } else if waiting.spec.spot
+        && plan.waits_for_spot.contains(&waiting.id)
+        && nodes().any(is_on_demand)
+    {
+        return true;
+    }
+    let state = &view.state;
+    let Some(job) = state.job(start.job) else {
+        return false;
+    };
+    // Anybody can state a deadline, so it must not take the nodes that another user waits for.
+    let is_own_launch = |node: &NodeSpec| {
+        let instance = state.operations.instances.get(&node.name);
+        let owner = instance.and_then(|instance| state.job(instance.job?));
+        owner.is_some_and(|owner| owner.spec.user == job.spec.user)
+    };
+    let queue = state.queues.get(state.queue_name(&waiting.spec));
+    let is_at_limit = queue.is_some_and(|queue| {
+        queue.allocated_milligpu() + waiting.spec.min_milligpu() > queue.quota.limit_milligpu
+    });
+    is_urgent(view, job)
+        && nodes().all(is_on_demand)
+        && (waiting.spec.user == job.spec.user || is_at_limit || nodes().all(is_own_launch))
 }
 
 pub(super) fn must_leave_spot(view: &ClusterSnapshot, job: &Job) -> bool {
-    if !is_urgent(view, job) {
-        return false;
-    }
-    let tasks = live_placements(job);
-    let mut nodes = nodes_of(view, &tasks);
-    nodes.any(|node| node.admission.spot)
+    is_urgent(view, job) && has_spot(view, &live_placements(job))
+}
+
+pub(super) fn has_spot(view: &ClusterSnapshot, tasks: &[TaskPlacement]) -> bool {
+    nodes_of(view, tasks).any(|node| node.admission.spot)
 }
 
 fn is_urgent(view: &ClusterSnapshot, job: &Job) -> bool {
