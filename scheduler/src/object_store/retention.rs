@@ -151,7 +151,9 @@ impl CheckpointSweep<'_> {
         let request = Request::GetJob { job: dir.job };
         let job = match self.shared.call(request).await {
             Ok(Response::Job(job)) => job,
-            Ok(Response::Error(error)) | Err(error) if error.kind == ErrorKind::NotFound => {
+            Ok(Response::Error(error)) | Err(error)
+                if error.kind == ErrorKind::NotFound || error.reason == "HISTORY_DELETED" =>
+            {
                 return self.is_claimed(dir).await;
             }
             _ => return false,
