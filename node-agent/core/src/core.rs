@@ -245,6 +245,7 @@ impl AgentCore {
                 self.on_driver_checked(check, fault, effects)
             }
             AgentInput::GpuCount { count } => self.on_gpu_count(count),
+            AgentInput::GpuReplaced { gpu } => self.on_gpu_replaced(gpu),
             AgentInput::GpuObserved { gpu, observation } => {
                 self.on_gpu_observed(gpu, observation, effects)
             }

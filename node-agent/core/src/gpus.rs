@@ -273,7 +273,14 @@ impl AgentCore {
         self.gpus
             .devices
             .resize_with(usize::from(count), TrackedGpu::default);
-        self.health.forget_from(count);
+        self.health.retain_gpus(|gpu| gpu < count);
+    }
+
+    pub(crate) fn on_gpu_replaced(&mut self, gpu: u16) {
+        if let Some(device) = self.gpus.devices.get_mut(usize::from(gpu)) {
+            *device = TrackedGpu::default();
+        }
+        self.health.retain_gpus(|other| other != gpu);
     }
 
     /// Number of leading roster entries that must keep their index: up to the last GPU allocated to a task.

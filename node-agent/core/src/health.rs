@@ -53,11 +53,10 @@ impl HealthTracker {
         state
     }
 
-    /// Forgets the GPUs from this index on.
-    pub(crate) fn forget_from(&mut self, first: u16) {
-        self.digests.retain(|gpu, _| *gpu < first);
-        self.xid_counts.retain(|gpu, _| *gpu < first);
-        self.xids.retain(|(gpu, _, _)| *gpu < first);
+    pub(crate) fn retain_gpus(&mut self, keep: impl Fn(u16) -> bool) {
+        self.digests.retain(|gpu, _| keep(*gpu));
+        self.xid_counts.retain(|gpu, _| keep(*gpu));
+        self.xids.retain(|(gpu, _, _)| keep(*gpu));
     }
 }
 

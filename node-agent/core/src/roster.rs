@@ -1,16 +1,19 @@
 //! Builds the roster, the list of GPUs that a node advertises, from the devices that the driver lists.
 //!
 //! Placements refer to GPUs by roster index, so indices are stable: a GPU that disappears keeps its slot and counts as
-//! lost, and a new one is appended. Only MIG repartitioning removes slots.
+//! lost. A new card or partition takes its predecessor's slot, or else is appended.
+
+mod cards;
 
 use berth_types::{GpuInfo, gpu_model};
 
 use crate::telemetry::{GpuIdentity, GpuPath};
+pub use cards::{CardAddresses, DriverListing};
 
 const UNKNOWN_MODEL: &str = "unknown";
 
-/// Merges the `found` GPUs into the previous roster. `unidentified` holds the driver indices of listed GPUs whose
-/// identity cannot be read. `paths` is `None` while the topology is unknown.
+/// Merges the `found` [devices](devices_in_order) into the previous roster. `unidentified` holds the ascending driver
+/// indices of listed GPUs whose identity cannot be read. `paths` is `None` while the topology is unknown.
 ///
 /// Every listed GPU gets a slot, so that users can see what is out of service. That includes unidentified GPUs and
 /// those in MIG mode without instances, neither of which takes tasks
@@ -28,11 +31,11 @@ pub fn build_roster(
     let is_missing = |entry: &&GpuInfo| !entry.uuid.is_empty() && !is_found(entry, found);
     let mut missing = before.iter().filter(is_missing).count();
 
-    let mut listed: Vec<(u16, Option<&GpuIdentity>)> =
-        unidentified.iter().map(|index| (*index, None)).collect();
-    listed.extend(found.iter().map(|gpu| (gpu.index, Some(gpu))));
-    listed.sort_by_key(|(index, _)| *index);
-    for (_, gpu) in listed {
+    let mut listed: Vec<Option<&GpuIdentity>> = found.iter().map(Some).collect();
+    for index in unidentified {
+        listed.insert(usize::from(*index).min(listed.len()), None);
+    }
+    for gpu in listed {
         let Some(gpu) = gpu else {
             if missing > 0 {
                 missing -= 1;
@@ -68,17 +71,17 @@ pub fn build_roster(
     roster
 }
 
-/// True if MIG repartitioning removed the device: an instance that is gone, or a whole GPU that now has instances.
-pub fn is_repartitioned<'a>(
-    entry: &GpuInfo,
-    mut found: impl Iterator<Item = &'a GpuIdentity>,
-) -> bool {
-    if entry.uuid.starts_with("MIG-") {
-        let mut instances = found.flat_map(|gpu| &gpu.instances);
-        !instances.any(|instance| instance.uuid == entry.uuid)
-    } else {
-        found.any(|gpu| gpu.uuid == entry.uuid && !gpu.instances.is_empty())
+/// The cards' allocatable devices. Each card's first comes before all others, so that its slot is the driver's index.
+pub fn devices_in_order(cards: &[GpuIdentity]) -> Vec<GpuIdentity> {
+    let mut ordered = Vec::new();
+    let mut further = Vec::new();
+    for card in cards {
+        let mut devices = card.devices().into_iter();
+        ordered.extend(devices.next());
+        further.extend(devices);
     }
+    ordered.append(&mut further);
+    ordered
 }
 
 fn is_found(entry: &GpuInfo, found: &[GpuIdentity]) -> bool {

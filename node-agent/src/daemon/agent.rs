@@ -351,7 +351,12 @@ impl Agent {
 
     pub(crate) fn run_hook(&self, run: HookRun) {
         let mut env = self.hook_env(run.hook.name());
-        env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids()));
+        let cards = run
+            .gpus
+            .iter()
+            .filter_map(|gpu| self.driver_index(*gpu))
+            .collect();
+        env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids(), &cards));
         let preparer = Arc::clone(&self.preparer);
         let run_as = self.hooks.run_as;
         let job = run.job;

@@ -158,6 +158,14 @@ impl Agent {
         self.push_input(count);
     }
 
+    /// The number by which the operator's programs know a GPU.
+    pub(crate) fn driver_index(&self, gpu: u16) -> Option<u16> {
+        match &self.gpus {
+            Some(gpus) => gpus.driver_index(gpu),
+            None => Some(gpu),
+        }
+    }
+
     pub(crate) fn poll_gpus(&self, poll: u64) {
         if let Some(gpus) = &self.gpus {
             gpus.request_poll(poll);

@@ -1,20 +1,23 @@
 //! The node's GPU inventory: maps the probe's reports, which use the driver's indices, to the node's own stable GPU
 //! indices (slots), saves that mapping, and turns readings into observations for the core.
 
+mod slots;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use berth_agent_core::roster::CardAddresses;
 use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading, GpuXid};
-use berth_agent_core::{AgentInput, GpuObservation, roster};
+use berth_agent_core::{AgentInput, GpuObservation};
 use berth_types::{Epoch, GpuCondition, GpuDigest, GpuFaultCause, GpuInfo, JobId, Rank, TaskKey};
 use tokio::time::Instant;
 
 use crate::cgroup::tree;
-use crate::clock::wall_ms;
 use crate::gpu::protocol::DriverInfo;
 use crate::gpu::summary::{digest, observed_process, unusable_reason};
 use crate::gpu::supervisor::{ProbeHandle, ProbeUpdate};
 use crate::layout::DataLayout;
+use slots::{SavedRoster, unavailable};
 
 /// Limit on distinct XIDs (driver error codes) counted per GPU. NVIDIA's catalogue has fewer than 200.
 const MAX_XIDS: usize = 256;
@@ -34,6 +37,8 @@ pub(crate) const FABRIC_DOWN: &str =
 pub(crate) struct GpuSlot {
     /// `None` until a probe has identified the GPU.
     pub(crate) identity: Option<GpuIdentity>,
+    /// The driver's number for the card; `None` while the driver does not list the device.
+    pub(super) driver_index: Option<u16>,
     pub(crate) condition: GpuCondition,
     /// The newest reading.
     pub(crate) reading: Option<GpuReading>,
@@ -58,6 +63,7 @@ pub(crate) struct GpuSlot {
 pub(crate) struct GpuInventory {
     /// The GPUs that the node registers with the leader.
     pub(crate) advertised: Vec<GpuInfo>,
+    addresses: CardAddresses,
     /// Whether `advertised` was restored from disk at start-up.
     was_restored: bool,
     pub(crate) slots: Vec<GpuSlot>,
@@ -111,11 +117,15 @@ impl GpuInventory {
     /// Restores the saved inventory from the data directory.
     pub(crate) fn open(layout: &DataLayout) -> Self {
         let file = layout.gpus_file();
-        let advertised = load_advertised(&file);
+        let SavedRoster {
+            advertised,
+            addresses,
+        } = SavedRoster::load(&file);
         Self {
             slots: vec![GpuSlot::default(); advertised.len()],
             was_restored: !advertised.is_empty(),
             advertised,
+            addresses,
             driver: None,
             probes_started: 0,
             probe_pid: None,
@@ -222,23 +232,10 @@ impl GpuInventory {
     /// A driver upgrade is no fault of the GPUs: they count as occupied, and return without a quarantine.
     fn await_driver(&mut self, outcome: &mut InventoryOutcome) {
         self.probe_pid = None;
-        let reason = Some("waits for the GPU Operator's driver".to_owned());
         for (slot, gpu) in self.slots.iter_mut().enumerate() {
             gpu.condition = GpuCondition::Unknown;
             gpu.reading = None;
-            let observation = GpuObservation {
-                // This observation answers every poll until the next reading.
-                poll: u64::MAX,
-                condition: GpuCondition::Answering,
-                unusable_reason: reason.clone(),
-                digest: Some(Box::new(GpuDigest {
-                    at_ms: wall_ms(),
-                    occupied: reason.clone(),
-                    ..GpuDigest::default()
-                })),
-                ..GpuObservation::default()
-            };
-            outcome.observe(slot, observation);
+            outcome.observe(slot, unavailable("waits for the GPU Operator's driver"));
         }
     }
 
@@ -257,27 +254,6 @@ impl GpuInventory {
                 at_ms: xid.at_ms,
             });
         }
-    }
-
-    /// Pins the first `pinned` slots, because tasks hold GPUs among them. Later slots that repartitioning has emptied
-    /// are removed.
-    pub(crate) fn set_pinned(&mut self, pinned: usize) -> InventoryOutcome {
-        let mut outcome = InventoryOutcome::default();
-        let has_unpinned = pinned < self.pinned;
-        self.pinned = pinned;
-        if has_unpinned && self.repartitioned().next().is_some() {
-            self.rebuild_advertised(&mut outcome);
-        }
-        outcome
-    }
-
-    /// Unpinned slots that no longer exist because the operator has repartitioned their GPUs.
-    fn repartitioned(&self) -> impl DoubleEndedIterator<Item = usize> {
-        let is_certain = self.is_fully_enumerated() && self.unidentified.is_empty();
-        (self.pinned..self.advertised.len()).filter(move |slot| {
-            is_certain
-                && roster::is_repartitioned(&self.advertised[*slot], self.identified.values())
-        })
     }
 
     /// Resets discovery for a new probe. The probe does not touch the GPUs in `without`, which await a reset, so their
@@ -363,6 +339,8 @@ impl GpuInventory {
 
     fn on_identified(&mut self, identity: GpuIdentity, outcome: &mut InventoryOutcome) {
         let index = identity.index;
+        // A known GPU takes tasks while the others are still being opened.
+        self.set_identities(&identity.devices());
         self.identified.insert(index, identity);
         self.accounted_for.insert(index);
         self.unidentified.remove(&index);
@@ -375,106 +353,6 @@ impl GpuInventory {
             self.accounted_for.insert(index);
             self.unidentified.insert(index, condition);
         }
-    }
-
-    /// Sets the condition of advertised GPUs that discovery did not find. If every listed GPU was identified, they are
-    /// lost. Otherwise they are the unidentified ones, which can be matched up only if the counts are equal.
-    fn mark_missing(&mut self, found: &[GpuIdentity], outcome: &mut InventoryOutcome) {
-        let is_found = |info: &GpuInfo| found.iter().any(|found| found.uuid == info.uuid);
-        let missing: Vec<usize> = (0..self.advertised.len())
-            .filter(|&slot| !is_found(&self.advertised[slot]))
-            .collect();
-        let unidentified: Vec<GpuCondition> = self.unidentified.values().copied().collect();
-        for (position, &slot) in missing.iter().enumerate() {
-            let (condition, reason) = if unidentified.is_empty() {
-                if roster::is_repartitioned(&self.advertised[slot], self.identified.values()) {
-                    self.mark_repartitioned(slot, outcome);
-                    continue;
-                }
-                (GpuCondition::Lost, "the driver does not list it")
-            } else if unidentified.len() == missing.len() {
-                let reason = "the driver lists it and cannot open it";
-                (unidentified[position], reason)
-            } else {
-                let reason = "cannot read the name of a listed GPU";
-                (GpuCondition::Unresponsive, reason)
-            };
-            if condition == GpuCondition::Unresponsive {
-                self.mark_unresponsive(slot, reason, None, outcome);
-            } else if self.slots[slot].condition != condition {
-                self.set_condition(slot, condition, reason, None, outcome);
-            }
-        }
-    }
-
-    /// Marks a slot as unusable because repartitioning has emptied it while it is still pinned. This is not a fault.
-    fn mark_repartitioned(&mut self, slot: usize, outcome: &mut InventoryOutcome) {
-        let reading = GpuReading {
-            condition: GpuCondition::Answering,
-            at_ms: wall_ms(),
-            ..GpuReading::default()
-        };
-        self.slots[slot].reading = None;
-        let observation = GpuObservation {
-            condition: reading.condition,
-            unusable_reason: Some("no longer exists, since its GPU was repartitioned".to_owned()),
-            digest: Some(Box::new(digest(&reading, None))),
-            ..GpuObservation::default()
-        };
-        outcome.observe(slot, observation);
-    }
-
-    /// Rebuilds the advertised GPUs. Waits until all are accounted for, so that they follow the driver's order.
-    fn rebuild_advertised(&mut self, outcome: &mut InventoryOutcome) {
-        if !self.is_fully_enumerated() {
-            return;
-        }
-        // Highest first, so that a removal does not shift the slots still to be removed.
-        let removed: Vec<_> = self.repartitioned().rev().collect();
-        for slot in &removed {
-            self.advertised.remove(*slot);
-            self.slots.remove(*slot);
-        }
-        // Shrink the count first, so that the core forgets the slots that have moved.
-        if let Some(&lowest) = removed.last()
-            && let Ok(count) = u16::try_from(lowest)
-        {
-            outcome.inputs.push(AgentInput::GpuCount { count });
-        }
-
-        let found: Vec<_> = self
-            .identified
-            .values()
-            .flat_map(GpuIdentity::devices)
-            .collect();
-        let unidentified: Vec<u16> = self.unidentified.keys().copied().collect();
-        let advertised = roster::build_roster(
-            &self.advertised,
-            &found,
-            &unidentified,
-            self.paths.as_deref(),
-        );
-        let changed = advertised != self.advertised || !removed.is_empty();
-        let count_changed = advertised.len() > self.advertised.len() || !removed.is_empty();
-        self.slots.resize_with(advertised.len(), GpuSlot::default);
-        self.advertised = advertised;
-        for (gpu, info) in self.slots.iter_mut().zip(&self.advertised) {
-            if let Some(identity) = found.iter().find(|found| found.uuid == info.uuid) {
-                gpu.identity = Some(identity.clone());
-            }
-        }
-
-        if count_changed {
-            outcome.inputs.push(self.count_input());
-        }
-        self.mark_missing(&found, outcome);
-        if !changed {
-            return;
-        }
-        if let Err(error) = save_advertised(&self.file, &self.advertised) {
-            tracing::error!(%error, file = %self.file.display(), "cannot save the GPU indices");
-        }
-        outcome.advertised_changed = true;
     }
 
     /// The multi-node NVLink domain of the first GPU that reports one.
@@ -655,6 +533,7 @@ impl GpuInventory {
                 condition,
                 recovery_action,
                 occupied: message,
+                driver_index: gpu.driver_index.map(u64::from),
                 ..GpuDigest::default()
             })),
             ..GpuObservation::default()
@@ -696,21 +575,6 @@ impl GpuInventory {
             rank: Rank(parts.next()??.parse().ok()?),
         })
     }
-}
-
-/// Loads the GPUs advertised before the agent restarted. Without the file, slots are reassigned in the driver's order.
-fn load_advertised(file: &Path) -> Vec<GpuInfo> {
-    let Ok(bytes) = std::fs::read(file) else {
-        return Vec::new();
-    };
-    serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-        tracing::error!(%error, file = %file.display(), "cannot read the saved GPU indices; assigning new ones");
-        Vec::new()
-    })
-}
-
-fn save_advertised(file: &Path, advertised: &[GpuInfo]) -> std::io::Result<()> {
-    berth_host::write_atomically(file, &serde_json::to_vec_pretty(advertised)?)
 }
 
 #[cfg(test)]

@@ -429,15 +429,30 @@ fn instances_that_were_repartitioned_are_not_lost() {
         partitioned(&["MIG-1"]),
         identified(1, "b"),
     ]);
-    // While tasks pin both slots, the old instance keeps its slot, healthy but unusable.
-    gpus.set_pinned(2);
-    let inputs = gpus.on_update(partitioned(&["MIG-2"])).inputs;
-    assert_eq!(uuids(&gpus), ["MIG-1", "b", "MIG-2"]);
+    let inputs = gpus.on_update(partitioned(&["MIG-2", "MIG-3"])).inputs;
+    assert_eq!(uuids(&gpus), ["MIG-2", "b", "MIG-3"]);
+    assert!(matches!(inputs[1], AgentInput::GpuReplaced { gpu: 0 }));
+    assert_eq!(
+        [0, 1, 2].map(|slot| gpus.driver_index(slot)),
+        [0, 1, 0].map(Some)
+    );
+
+    // While tasks pin all slots, the old instance keeps its slot, healthy but unusable.
+    gpus.set_pinned(3);
+    let inputs = gpus.on_update(partitioned(&["MIG-3"])).inputs;
     let emptied = observed(&inputs, 0);
     assert_eq!(emptied.condition, GpuCondition::Answering);
     assert!(emptied.unusable_reason.is_some());
 
-    // Once nothing is pinned, that slot is removed.
     gpus.set_pinned(0);
-    assert_eq!(uuids(&gpus), ["b", "MIG-2"]);
+    assert_eq!(uuids(&gpus), ["MIG-3", "b"]);
+}
+
+#[test]
+fn saved_inventory_is_compatible_with_agents_that_know_no_addresses() {
+    let (dir, gpus) = two_gpus();
+    assert_eq!(open_inventory(&dir).addresses, gpus.addresses);
+    let old: Vec<GpuInfo> = serde_json::from_slice(&std::fs::read(&gpus.file).unwrap()).unwrap();
+    std::fs::write(&gpus.file, serde_json::to_vec(&old).unwrap()).unwrap();
+    assert_eq!(open_inventory(&dir).advertised, gpus.advertised);
 }

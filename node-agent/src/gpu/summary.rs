@@ -51,6 +51,7 @@ pub(super) fn digest(reading: &GpuReading, gpu: Option<&GpuSlot>) -> GpuDigest {
         xids: None,
         occupied: None,
         recovery_action: reading.recovery_action,
+        driver_index: gpu.and_then(|gpu| gpu.driver_index).map(u64::from),
     }
 }
 

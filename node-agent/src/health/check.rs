@@ -1,7 +1,7 @@
 //! The operator's test of a GPU or of the node: a command whose exit code decides.
 //!
 //! The target is given by `CUDA_VISIBLE_DEVICES` (the GPU's UUID, or its number where it has none),
-//! `BERTH_TEST_GPU` (its number; empty for the whole node) and `BERTH_NODE`. The last line of its standard output,
+//! `BERTH_TEST_GPU` (driver's index; empty for the whole node) and `BERTH_NODE`. The last line of its standard output,
 //! or else of its standard error, is kept as the reason.
 
 use std::time::Duration;
@@ -31,7 +31,8 @@ impl Agent {
             return;
         };
 
-        let gpu = check.gpu.map(|gpu| gpu.to_string()).unwrap_or_default();
+        let card = check.gpu.and_then(|gpu| self.driver_index(gpu));
+        let gpu = card.map(|card| card.to_string()).unwrap_or_default();
         let info = check
             .gpu
             .and_then(|gpu| self.node.gpus.get(usize::from(gpu)));

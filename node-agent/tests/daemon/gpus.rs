@@ -1,5 +1,7 @@
 //! Tests of agents with GPUs, using the fake NVML library in place of the driver's.
 
+mod changes;
+
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;

@@ -25,7 +25,7 @@ convert! {
         gpu, at_ms, condition, occupied, took_us, util_pct, mem_used_bytes, mem_total_bytes,
         temp_c, slowdown_temp_c, mem_temp_c, power_mw, sm_mhz, max_sm_mhz, throttle, ecc_corrected,
         ecc_uncorrected, rows_replaced, rows_pending, rows_failed, pcie_width, pcie_max_width,
-        pcie_replays, nvlinks, nvlinks_up, nvlink_errors, xids, recovery_action,
+        pcie_replays, nvlinks, nvlinks_up, nvlink_errors, xids, recovery_action, driver_index,
     }
 }
 

@@ -64,6 +64,9 @@ pub struct GpuDigest {
     /// NVML's code for the recommended [`GpuRecoveryAction`].
     #[serde(default)]
     pub recovery_action: Option<u64>,
+    /// The driver's number for the card, as in `nvidia-smi -i N`.
+    #[serde(default)]
+    pub driver_index: Option<u64>,
 }
 
 /// An agent's report about its GPUs.

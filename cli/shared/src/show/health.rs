@@ -109,10 +109,12 @@ pub(super) fn telemetry(printer: &OutputPrinter, node: &NodeView) -> String {
             number(reading.ecc_uncorrected, ""),
             number(reading.pcie_replays, ""),
             number(reading.xids, ""),
+            number(reading.driver_index, ""),
         ]
     });
     let headings = [
         "GPU", "DRIVER", "UTIL", "MEMORY", "TEMP", "POWER", "CLOCK", "ECC", "REPLAYS", "XIDS",
+        "CARD",
     ];
     let table = printer.table(&headings, rows, &["GPU", "UTIL", "TEMP", "POWER", "CLOCK"]);
     format!("\ntelemetry\n{table}")
@@ -167,6 +169,7 @@ pub(super) fn readings_json(node: &NodeView, gpu: usize) -> Value {
         ("nvlink_errors", reading.nvlink_errors),
         ("xids", reading.xids),
         ("recovery_action", reading.recovery_action),
+        ("driver_index", reading.driver_index),
     ];
     let mut map = serde_json::Map::new();
     map.insert("driver".into(), condition_name(reading.condition).into());

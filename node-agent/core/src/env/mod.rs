@@ -156,8 +156,14 @@ pub fn placeholders(launch: &LaunchTask) -> OutputPlaceholders<'_> {
     }
 }
 
-/// Builds the environment of a prolog or epilog. GPU numbers index the node's roster, and so `gpu_uuids`.
-pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<String, String> {
+/// Builds the environment of a prolog or epilog. GPU numbers index the node's roster, and so `gpu_uuids`. `cards` has
+/// the driver's indices of the job's GPUs.
+pub fn hook_env(
+    run: &HookRun,
+    node: &str,
+    gpu_uuids: &[String],
+    cards: &BTreeSet<u16>,
+) -> BTreeMap<String, String> {
     let gpus = run.gpus.iter().copied();
     let mut env = vec![
         ("BERTH_HOOK", run.hook.name().to_owned()),
@@ -180,7 +186,7 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
         env.push(("SLURM_JOB_NODELIST", nodes.clone()));
     }
     if !run.gpus.is_empty() {
-        let indices = slurm::comma_separated(run.gpus.iter());
+        let indices = slurm::comma_separated(cards);
         env.push(("SLURM_JOB_GPUS", indices.clone()));
         env.push(("GPU_DEVICE_ORDINAL", indices.clone()));
         env.push(("ROCR_VISIBLE_DEVICES", indices));
