@@ -71,7 +71,8 @@ impl GpuIdentity {
     pub fn devices(&self) -> Vec<GpuIdentity> {
         let instance = |instance: &MigDevice| GpuIdentity {
             uuid: instance.uuid.clone(),
-            mem_bytes: instance.mem_bytes,
+            mem_bytes: self.memory_share(instance),
+            shares_memory: self.shares_memory || self.memory_share(instance) != instance.mem_bytes,
             profile: Some(instance.profile.clone()),
             files: instance.files.clone(),
             instances: Vec::new(),
@@ -81,6 +82,19 @@ impl GpuIdentity {
             [] => vec![self.clone()],
             instances => instances.iter().map(instance).collect(),
         }
+    }
+
+    /// The compute instances of one GPU instance each report all of its memory, so it is divided by their slices.
+    fn memory_share(&self, instance: &MigDevice) -> Option<u64> {
+        if instance.gpu_instance_id.is_none() {
+            return instance.mem_bytes;
+        }
+        let slices = |device: &MigDevice| u64::from(device.compute_slices.unwrap_or(1).max(1));
+        let siblings = self
+            .instances
+            .iter()
+            .filter(|other| other.gpu_instance_id == instance.gpu_instance_id);
+        Some(instance.mem_bytes? * slices(instance) / siblings.map(slices).sum::<u64>())
     }
 
     /// All device files that a task needs; `None` if the driver has not reported them.
@@ -368,14 +382,33 @@ pub struct MigDevice {
     /// `None` if the driver does not list processes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes: Option<Vec<GpuProcess>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_instance_id: Option<u32>,
+    /// Unique within the GPU instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compute_instance_id: Option<u32>,
 }
 
 /// An XID error reported by the driver.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuXid {
     /// Driver index of the GPU.
     pub index: u16,
     /// When the error was received.
     pub at_ms: u64,
     pub xid: u64,
+    /// Set if the driver attributes the error to a MIG GPU instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_instance_id: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compute_instance_id: Option<u32>,
+}
+
+impl GpuXid {
+    /// Whether the driver attributes the error to another instance of the same GPU.
+    pub fn spares(&self, instance: &MigDevice) -> bool {
+        let differs = |a: Option<u32>, b: Option<u32>| a.is_some() && b.is_some() && a != b;
+        differs(self.gpu_instance_id, instance.gpu_instance_id)
+            || differs(self.compute_instance_id, instance.compute_instance_id)
+    }
 }

@@ -239,9 +239,14 @@ impl GpuInventory {
         }
     }
 
-    /// The driver does not say which MIG instance an XID concerns, so it counts against all of the GPU's instances.
+    /// An XID that names no MIG instance counts against all of the GPU's instances.
     fn on_xid(&mut self, xid: &GpuXid, outcome: &mut InventoryOutcome) {
         for slot in self.slots_for(xid.index) {
+            let uuid = &self.advertised[slot].uuid;
+            let mut instances = self.identified[&xid.index].instances.iter();
+            if instances.any(|instance| instance.uuid == *uuid && xid.spares(instance)) {
+                continue;
+            }
             let gpu = &mut self.slots[slot];
             tracing::warn!(gpu = slot, xid = xid.xid, "the driver announced an error");
             gpu.last_xid = Some(xid.xid);
@@ -427,14 +432,14 @@ impl GpuInventory {
             digest.nvlinks = Some(expected.into());
             digest.nvlinks_up = reading.nvlink.map(|links| links.up.into());
         }
-        let identity = self.identified.get(&reading.index);
+        let identity = self.slots.get(slot).and_then(|gpu| gpu.identity.as_ref());
         let shares_memory = identity.is_some_and(|identity| identity.shares_memory);
         let is_busy = |util_pct: Option<u32>| util_pct.is_some_and(|pct| pct > 0);
         GpuObservation {
             poll,
             condition: reading.condition,
             unusable_reason: unusable_reason(reading).map(str::to_owned),
-            // Where memory is shared with the host, its use does not show that the GPU is busy.
+            // Where memory is shared with the host or another instance, its use does not show that the GPU is busy.
             used_bytes: match reading.memory {
                 Some(memory) if !shares_memory => Some(memory.used_bytes),
                 _ => None,

@@ -220,6 +220,7 @@ fn xids_are_counted_by_number() {
             index: 0,
             at_ms: 0,
             xid,
+            ..GpuXid::default()
         }));
     }
     assert_eq!(gpus.slots[0].last_xid, Some(31));

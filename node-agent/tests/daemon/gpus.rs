@@ -163,6 +163,7 @@ async fn each_declared_metric_is_served() {
         at: 2.0,
         gpu: 1,
         xid: 31,
+        gpu_instance_id: None,
     }];
     let mut machine = GpuNode::start(&master, &scenario);
     wait_for_gpus(&master, 2).await;
@@ -171,7 +172,7 @@ async fn each_declared_metric_is_served() {
         gpu_instance: 3,
         compute_instance: 3,
         memory_mib: 40_192,
-        profile: None,
+        ..FakeMigDevice::default()
     }];
     let task = key(7, 2, 0);
     master

@@ -169,6 +169,8 @@ pub struct FakeGpu {
     pub name: String,
     /// Derived from the GPU's index if absent.
     pub uuid: Option<String>,
+    /// The minor number of its device file; the GPU's index if absent.
+    pub minor: Option<u32>,
     /// Bytes of device memory.
     pub memory: u64,
     /// NUMA node; not supported if absent.
@@ -255,6 +257,13 @@ pub struct FakeMigDevice {
     /// A profile such as `1g.10gb`. If absent, the device name omits it, as with older drivers.
     #[serde(default)]
     pub profile: Option<String>,
+    #[serde(default)]
+    pub used_mib: u64,
+    /// If absent, the device's position, counted from 1.
+    #[serde(default)]
+    pub gpu_instance_id: Option<u32>,
+    #[serde(default)]
+    pub compute_instance_id: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -265,6 +274,9 @@ pub struct XidEvent {
     /// GPU index.
     pub gpu: u32,
     pub xid: u64,
+    /// The MIG GPU instance to which the error is attributed.
+    #[serde(default)]
+    pub gpu_instance_id: Option<u32>,
 }
 
 /// An interval during which an NVML call blocks.
@@ -298,6 +310,7 @@ impl Default for FakeGpu {
             count: 1,
             name: "NVIDIA H100 80GB HBM3".into(),
             uuid: None,
+            minor: None,
             memory: 80 << 30,
             numa: None,
             values: BTreeMap::new(),

@@ -43,6 +43,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         at: 0.0,
         gpu: bad_gpu,
         xid: FATAL_XID,
+        gpu_instance_id: None,
     });
     cluster.play_nvml(0, &scenario)?;
     let deadline = options.deadline(RESTART_BOUND);

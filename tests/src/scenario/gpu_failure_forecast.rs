@@ -74,6 +74,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         at: 0.0,
         gpu: bad_gpu,
         xid: FATAL_XID,
+        gpu_instance_id: None,
     });
     cluster.play_nvml(0, &dying)?;
     let has_ended = |status: &v1::Job| status.ended_ms.is_some();

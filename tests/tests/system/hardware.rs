@@ -160,6 +160,7 @@ fn hardware_report_round_trips_and_omits_identifiers() {
         "eight-lanes.xml",
         "page-cache.xml",
         "mig.txt",
+        "shared-mig.txt",
         "desktop.txt",
     ]
     .map(read_capture);

@@ -1,12 +1,12 @@
 //! Listens for the driver's XID error events.
 
+use std::mem::MaybeUninit;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use berth_agent_core::telemetry::GpuXid;
 use nvml_wrapper::bitmasks::event::EventTypes;
-use nvml_wrapper::enums::event::XidError;
-use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::{Device, EventSet, Nvml};
 
 use super::caller::CallTracker;
@@ -18,8 +18,8 @@ use crate::gpu::protocol::ProbeMessage;
 const WAIT_MS: u32 = 500;
 /// Pause after a call that failed at once.
 const ERROR_BACKOFF: Duration = Duration::from_secs(1);
-/// NVML's value for an unknown XID.
-const UNKNOWN_XID: u64 = 999;
+/// NVML's instance ID in an event that concerns no MIG instance.
+const NO_INSTANCE: u32 = u32::MAX;
 
 /// Listens for ever, unless no GPU supports events. Signals `ready` once no event can be missed.
 pub(super) fn listen(context: &ProbeContext, nvml: &'static Nvml, count: u16, ready: &Sender<()>) {
@@ -37,24 +37,9 @@ pub(super) fn listen(context: &ProbeContext, nvml: &'static Nvml, count: u16, re
     let _ = ready.send(());
 
     loop {
-        match tracker.track("nvmlEventSetWait", || set.wait(WAIT_MS)) {
-            Ok(event) if event.event_type.contains(EventTypes::CRITICAL_XID_ERROR) => {
-                let source = devices
-                    .iter()
-                    .find(|(_, device)| is_same_device(device, &event.device));
-                let xid = match event.event_data {
-                    Some(XidError::Value(xid)) => xid,
-                    Some(XidError::Unknown) | None => UNKNOWN_XID,
-                };
-                if let Some(&(index, _)) = source {
-                    emit(&ProbeMessage::Xid(GpuXid {
-                        index,
-                        at_ms: wall_ms(),
-                        xid,
-                    }));
-                }
-            }
-            Ok(_) | Err(NvmlError::Timeout) => {}
+        match tracker.track("nvmlEventSetWait", || wait_for_xid(&set, &devices)) {
+            Ok(Some(xid)) => emit(&ProbeMessage::Xid(xid)),
+            Ok(None) | Err(NvmlError::Timeout) => {}
             // One GPU may be lost while the others still produce events.
             Err(_) => std::thread::sleep(ERROR_BACKOFF),
         }
@@ -104,9 +89,35 @@ fn register_all(
     Ok(set)
 }
 
-/// Compares handles rather than UUIDs, because a GPU that has just fallen off the bus cannot be queried.
+/// Calls NVML directly, because `nvml-wrapper` drops the event's MIG instance.
 #[allow(unsafe_code)]
-fn is_same_device(first: &Device, second: &Device) -> bool {
-    // SAFETY: the handles are only compared, never handed to the library.
-    unsafe { first.handle() == second.handle() }
+fn wait_for_xid(
+    set: &EventSet,
+    devices: &[(u16, Device<'static>)],
+) -> Result<Option<GpuXid>, NvmlError> {
+    let wait = nvml_sym(set.nvml.lib().nvmlEventSetWait_v2.as_ref())?;
+    let mut event = MaybeUninit::zeroed();
+    // SAFETY: the set is the library's own, and the library, which is never unloaded, writes a value of this type.
+    nvml_try(unsafe { wait(set.handle(), event.as_mut_ptr(), WAIT_MS) })?;
+    // SAFETY: the structure holds only integers and a raw pointer, for which zero is valid.
+    let event = unsafe { event.assume_init() };
+    if event.eventType & EventTypes::CRITICAL_XID_ERROR.bits() == 0 {
+        return Ok(None);
+    }
+    let instance = |id: u32| (id != NO_INSTANCE).then_some(id);
+    // Compare handles rather than UUIDs, because a GPU that has just fallen off the bus cannot be queried.
+    for (index, device) in devices {
+        // SAFETY: the handle is only compared, never handed to the library.
+        let handle = unsafe { device.handle() };
+        if handle == event.device {
+            return Ok(Some(GpuXid {
+                index: *index,
+                at_ms: wall_ms(),
+                xid: event.eventData,
+                gpu_instance_id: instance(event.gpuInstanceId),
+                compute_instance_id: instance(event.computeInstanceId),
+            }));
+        }
+    }
+    Ok(None)
 }

@@ -75,6 +75,7 @@ fn read_instance(
         }
         None => format!("{gpu_slices}g.{memory_gb}gb"),
     };
+    let ids = caller.call("nvmlDeviceGetGpuInstanceId", || instance_ids(handle))?;
     Ok(Some(MigDevice {
         uuid,
         mem_bytes: Some(slices.memory_size_mb << 20),
@@ -84,40 +85,24 @@ fn read_instance(
         files: Vec::new(),
         processes: reader::read_processes(caller, handle, cache)?,
         memory: memory::read(caller, handle)?,
+        gpu_instance_id: ids.map(|(gpu, _)| gpu),
+        compute_instance_id: ids.map(|(_, compute)| compute),
     }))
 }
 
 /// The static properties of `instances`, with their capability files. `minor` is the N of the parent GPU's
 /// `/dev/nvidiaN`.
-pub(super) fn identities(
-    caller: &mut NvmlCaller,
-    device: &Device,
-    minor: Option<u32>,
-    instances: &[MigDevice],
-) -> Vec<MigDevice> {
+pub(super) fn identities(minor: Option<u32>, instances: &[MigDevice]) -> Vec<MigDevice> {
     let minors = std::fs::read_to_string(MINORS_FILE).unwrap_or_default();
-    let instance_files = |index| {
-        let handle = device.mig_device_by_index(index).ok()?;
-        let uuid = handle.uuid().ok()?;
-        let files = capability_files(&minors, minor?, instance_ids(&handle).ok()?);
-        Some((uuid, files))
+    let files = |instance: &MigDevice| {
+        let ids = (instance.gpu_instance_id?, instance.compute_instance_id?);
+        Some(capability_files(&minors, minor?, ids))
     };
-    // The whole scan is tracked as one call, which is enough to detect a hang.
-    let read_all = || Ok((0..MAX_INSTANCES).filter_map(instance_files).collect());
-    let files_by_uuid: Vec<(String, Vec<String>)> = caller
-        .call_raw("nvmlDeviceGetGpuInstanceId", read_all)
-        .unwrap_or_default();
-
-    let identity = |instance: &MigDevice| {
-        let entry = files_by_uuid
-            .iter()
-            .find(|(uuid, _)| *uuid == instance.uuid);
-        MigDevice {
-            files: entry.map(|(_, files)| files.clone()).unwrap_or_default(),
-            memory: None,
-            processes: None,
-            ..instance.clone()
-        }
+    let identity = |instance: &MigDevice| MigDevice {
+        files: files(instance).unwrap_or_default(),
+        memory: None,
+        processes: None,
+        ..instance.clone()
     };
     instances.iter().map(identity).collect()
 }

@@ -284,9 +284,13 @@ fn watch_nvidia_gpu(
         let reading = reader::read(&mut caller, device, processes)?;
         if let Some(current) = &reading.mig {
             let has_changed = is_repartitioned(identity, current);
+            if identity.mig != Some(current.enabled) {
+                // The mode decides which calls are supported, and a switch may change the minor number (nvml.h).
+                caller = caller.with_empty_cache();
+                (*device, *identity) = identity::identify(&mut caller, nvml, index)?;
+            }
             if has_changed {
-                identity.instances =
-                    mig::identities(&mut caller, device, identity.minor, &current.devices);
+                identity.instances = mig::identities(identity.minor, &current.devices);
                 identity.mig = Some(current.enabled);
             }
             if !is_announced {
@@ -302,8 +306,11 @@ fn watch_nvidia_gpu(
 
 /// Whether a GPU's MIG mode or instances differ from those in its identity.
 fn is_repartitioned(identity: &GpuIdentity, current: &GpuMig) -> bool {
-    let known = identity.instances.iter().map(|instance| &instance.uuid);
-    let listed = current.devices.iter().map(|instance| &instance.uuid);
+    let known = identity
+        .instances
+        .iter()
+        .map(|mig| (&mig.uuid, mig.mem_bytes));
+    let listed = current.devices.iter().map(|mig| (&mig.uuid, mig.mem_bytes));
     identity.mig != Some(current.enabled) || known.ne(listed)
 }
 

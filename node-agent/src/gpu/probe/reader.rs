@@ -94,13 +94,13 @@ pub(super) fn read(
 /// Whether the GPU, although it still responds, is unusable until it is reset or its machine reboots.
 fn needs_reset(reading: &GpuReading) -> bool {
     let is_idle = reading.processes.as_ref().is_some_and(Vec::is_empty);
-    // `pending` is the MIG mode after the next reset, so switching MIG off takes effect only through one.
-    let leaves_mig = |mig: &GpuMig| mig.enabled && !mig.pending;
+    // `pending` is the MIG mode after the next reset, which fails while the probe has the GPU open.
+    let switches_mig = |mig: &GpuMig| mig.enabled != mig.pending;
     match GpuRecoveryAction::from_nvml(reading.recovery_action.unwrap_or(0)) {
         GpuRecoveryAction::Reset | GpuRecoveryAction::RestartMachine => true,
         // Running work may finish before the reset.
         GpuRecoveryAction::Drain => is_idle,
-        GpuRecoveryAction::Nothing => is_idle && reading.mig.as_ref().is_some_and(leaves_mig),
+        GpuRecoveryAction::Nothing => is_idle && reading.mig.as_ref().is_some_and(switches_mig),
     }
 }
 

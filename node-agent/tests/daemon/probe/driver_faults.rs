@@ -8,7 +8,12 @@ use super::harness::{TestProbe, hang};
 
 /// A driver error with the code `xid`, raised `at` seconds into the scenario.
 fn xid_event(at: f64, gpu: u32, xid: u64) -> XidEvent {
-    XidEvent { at, gpu, xid }
+    XidEvent {
+        at,
+        gpu,
+        xid,
+        gpu_instance_id: None,
+    }
 }
 
 #[test]

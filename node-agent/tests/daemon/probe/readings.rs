@@ -200,13 +200,13 @@ fn mig_devices_are_reported() {
             gpu_instance: 3,
             compute_instance: 3,
             memory_mib: 40_192,
-            profile: None,
+            ..FakeMigDevice::default()
         },
         FakeMigDevice {
             gpu_instance: 2,
             compute_instance: 1,
             memory_mib: 20_096,
-            profile: None,
+            ..FakeMigDevice::default()
         },
     ];
     let reading = TestProbe::fake(&scenario).next_reading(0);
@@ -330,10 +330,27 @@ fn recovery_action_determines_gpu_condition() {
 }
 
 #[test]
-fn pending_mig_disable_requires_reset() {
+fn pending_mig_switch_requires_reset() {
+    for mode in [0.0, 1.0] {
+        let mut scenario = NvmlScenario::healthy(1);
+        scenario.set_reading(0, "mig_mode", mode);
+        scenario.gpu[0].has_pending_mig_change = true;
+        let reading = TestProbe::fake(&scenario).next_reading(0);
+        assert_eq!(reading.condition, GpuCondition::ResetRequired);
+    }
+}
+
+#[test]
+fn utilisation_returns_when_mig_is_switched_off() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.set_reading(0, "mig_mode", 1.0);
-    scenario.gpu[0].has_pending_mig_change = true;
-    let reading = TestProbe::fake(&scenario).next_reading(0);
-    assert_eq!(reading.condition, GpuCondition::ResetRequired);
+    scenario.gpu[0].values.remove("gpu_util");
+    let mut probe = TestProbe::fake(&scenario);
+    assert_eq!(probe.next_reading(0).gpu_util_pct, None);
+    probe.play(&NvmlScenario::healthy(1));
+    let utilisation = probe.wait_for("utilisation", |message| match message {
+        ProbeMessage::Reading { reading, .. } => reading.gpu_util_pct,
+        _ => None,
+    });
+    assert_eq!(utilisation, 97);
 }

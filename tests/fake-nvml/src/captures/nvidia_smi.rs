@@ -101,8 +101,19 @@ fn parse_gpu<'a>(entry: &SmiEntry, profiles: &mut impl Iterator<Item = &'a str>)
     let total_mib = entry.number("fb_memory_usage/total|FB Memory Usage/Total");
     let current_mig = entry.text("mig_mode/current_mig|MIG Mode/Current");
     let pending_mig = entry.text("mig_mode/pending_mig|MIG Mode/Pending");
+    let minor = "minor_number|Minor Number";
+    let mut unsupported = Vec::new();
+    if entry
+        .find_all(minor)
+        .iter()
+        .any(|minor| minor.value == "N/A")
+    {
+        unsupported.push("nvmlDeviceGetMinorNumber".to_owned());
+    }
     FakeGpu {
         name: name.unwrap_or_default().into(),
+        minor: entry.number(minor).map(|minor| minor as u32),
+        unsupported,
         memory: (total_mib.unwrap_or(0.0) * MIB) as u64,
         values: constant_curves(numbers.chain(enums).chain(ecc_totals(entry)).chain(others)),
         process: parse_processes(entry),
@@ -111,7 +122,7 @@ fn parse_gpu<'a>(entry: &SmiEntry, profiles: &mut impl Iterator<Item = &'a str>)
             .into_iter()
             .filter_map(|instance| parse_mig(instance, profiles))
             .collect(),
-        has_pending_mig_change: current_mig != pending_mig,
+        has_pending_mig_change: pending_mig.is_some() && current_mig != pending_mig,
         ..FakeGpu::default()
     }
 }
@@ -212,10 +223,15 @@ fn parse_mig<'a>(
         parts.find_map(|part| part.strip_suffix(unit)?.parse().ok())
     };
     let slices = profile_slices('g').or_else(|| Some(entry.number(engines)? as u32))?;
+    let used = "fb_memory_usage/used|FB Memory Usage/Used|Shared FB Memory Usage/Used";
+    let id = |paths: &str| entry.number(paths).map(|id| id as u32);
     Some(FakeMigDevice {
         gpu_instance: slices,
         compute_instance: profile_slices('c').unwrap_or(slices),
         memory_mib,
         profile: profile.map(String::from),
+        used_mib: entry.number(used).unwrap_or(0.0) as u64,
+        gpu_instance_id: id("gpu_instance_id|GPU Instance ID"),
+        compute_instance_id: id("compute_instance_id|Compute Instance ID").unwrap_or(0),
     })
 }

@@ -111,11 +111,15 @@ fn parse_gpu(entry: &Value) -> FakeGpu {
     if reading["processes"].is_null() {
         unsupported.push("nvmlDeviceGetComputeRunningProcesses_v3".to_owned());
     }
+    if identity["minor"].is_null() {
+        unsupported.push("nvmlDeviceGetMinorNumber".to_owned());
+    }
     // A reported fault applies from second 0.
     let since_start = |condition| (reading["condition"] == condition).then_some(0.0);
     FakeGpu {
         name: identity["name"].as_str().unwrap_or_default().into(),
         memory: identity["mem_bytes"].as_u64().unwrap_or(0),
+        minor: as_u32(&identity["minor"]),
         numa: as_u32(&identity["numa"]),
         values: constant_curves(values.chain(others)),
         nvlink,
@@ -134,6 +138,9 @@ fn parse_mig(instance: &Value) -> FakeMigDevice {
         compute_instance: as_u32(&instance["compute_slices"]).unwrap_or(1),
         memory_mib: instance["mem_bytes"].as_u64().unwrap_or(0) >> 20,
         profile: instance["profile"].as_str().map(String::from),
+        used_mib: instance["memory"]["used_bytes"].as_u64().unwrap_or(0) >> 20,
+        gpu_instance_id: as_u32(&instance["gpu_instance_id"]),
+        compute_instance_id: as_u32(&instance["compute_instance_id"]).unwrap_or(0),
     }
 }
 

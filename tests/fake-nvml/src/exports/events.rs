@@ -9,6 +9,7 @@ use nvml_wrapper_sys::bindings as c;
 
 use super::{INVALID, NO_MIG_INSTANCE, OK, gpu_handle, put, query_gpu, status};
 use crate::playback::{self, ActiveScenario};
+use crate::scenario::XidEvent;
 
 /// How often a waiting call checks for a due event.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,8 +29,8 @@ struct EventSetState {
 }
 
 impl EventSetState {
-    /// Returns the GPU and XID of the earliest due event, and marks it as delivered.
-    fn take_due_event(&mut self, active: &ActiveScenario) -> Option<(u32, u64)> {
+    /// Returns the earliest due event, and marks it as delivered.
+    fn take_due_event(&mut self, active: &ActiveScenario) -> Option<XidEvent> {
         if self.scenario_start != active.start {
             // Deliver all events of a scenario that starts while this set exists.
             self.since_s = 0.0;
@@ -43,7 +44,7 @@ impl EventSetState {
             .filter(|(index, _)| !self.delivered.contains(index))
             .min_by(|(_, a), (_, b)| a.at.total_cmp(&b.at))?;
         self.delivered.insert(index);
-        Some((event.gpu, event.xid))
+        Some(event.clone())
     }
 }
 
@@ -120,12 +121,12 @@ pub unsafe extern "C" fn nvmlEventSetWait_v2(
         let Ok(mut state) = set.lock() else {
             return INVALID;
         };
-        if let Some((gpu, xid)) = state.take_due_event(&active) {
+        if let Some(due) = state.take_due_event(&active) {
             let event = c::nvmlEventData_t {
-                device: gpu_handle(gpu),
+                device: gpu_handle(due.gpu),
                 eventType: u64::from(c::nvmlEventTypeXidCriticalError),
-                eventData: xid,
-                gpuInstanceId: NO_MIG_INSTANCE,
+                eventData: due.xid,
+                gpuInstanceId: due.gpu_instance_id.unwrap_or(NO_MIG_INSTANCE),
                 computeInstanceId: NO_MIG_INSTANCE,
             };
             // SAFETY: passes on the caller's pointer.

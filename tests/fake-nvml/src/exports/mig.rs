@@ -106,23 +106,33 @@ pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
     unsafe { put(attributes, result) }
 }
 
-/// Numbers each GPU's instances from 1.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetGpuInstanceId(
     device: c::nvmlDevice_t,
     id: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let result = decode_handle(device).map(|(_, number)| number as c_uint + 1);
+    let Some((parent, number)) = decode_handle(device) else {
+        return INVALID;
+    };
+    let result = query_gpu("nvmlDeviceGetGpuInstanceId", parent, |_, _, gpu| {
+        let mig = gpu.mig.get(number).ok_or(NOT_FOUND)?;
+        Ok(mig.gpu_instance_id.unwrap_or(number as c_uint + 1))
+    });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(id, result.ok_or(INVALID)) }
+    unsafe { put(id, result) }
 }
 
-/// Always 0, since each simulated GPU instance has a single compute instance.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetComputeInstanceId(
     device: c::nvmlDevice_t,
     id: *mut c_uint,
 ) -> c::nvmlReturn_t {
+    let Some((parent, number)) = decode_handle(device) else {
+        return INVALID;
+    };
+    let result = query_gpu("nvmlDeviceGetComputeInstanceId", parent, |_, _, gpu| {
+        Ok(gpu.mig.get(number).ok_or(NOT_FOUND)?.compute_instance_id)
+    });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(id, decode_handle(device).map(|_| 0).ok_or(INVALID)) }
+    unsafe { put(id, result) }
 }

@@ -107,14 +107,15 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     let (device, instance) = mig::resolve_parent(device);
     let result = query_gpu("nvmlDeviceGetMemoryInfo_v2", device, |active, _, gpu| {
         if let Some(number) = instance {
-            // A scenario has no readings for MIG instances, so their memory is always free.
-            let total = gpu.mig.get(number).ok_or(INVALID)?.memory_mib << 20;
+            let instance = gpu.mig.get(number).ok_or(INVALID)?;
+            let used = instance.used_mib << 20;
+            let total = instance.memory_mib << 20;
             return Ok(c::nvmlMemory_v2_t {
                 version,
                 total,
                 reserved: 0,
-                free: total,
-                used: 0,
+                free: total.saturating_sub(used),
+                used,
             });
         }
         let used = current_value(active, gpu, "mem_used")? as u64;

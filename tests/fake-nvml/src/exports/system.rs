@@ -141,7 +141,9 @@ pub unsafe extern "C" fn nvmlDeviceGetMinorNumber(
     device: c::nvmlDevice_t,
     minor: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let result = query_gpu("nvmlDeviceGetMinorNumber", device, |_, index, _| Ok(index));
+    let result = query_gpu("nvmlDeviceGetMinorNumber", device, |_, index, gpu| {
+        Ok(gpu.minor.unwrap_or(index))
+    });
     // SAFETY: passes on the caller's pointer.
     unsafe { put(minor, result) }
 }
