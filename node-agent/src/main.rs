@@ -137,6 +137,9 @@ enum Command {
         /// Look at this GPU alone, once.
         #[arg(long)]
         only: Option<u16>,
+        /// Also test whether CUDA starts.
+        #[arg(long)]
+        cuda: bool,
     },
 }
 
@@ -200,6 +203,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             tasks_dir,
             without,
             only,
+            cuda,
         }) => probe::run(probe::ProbeOptions {
             interval,
             library: library
@@ -209,6 +213,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             tasks_dir: tasks_dir.map(PathBuf::into_os_string),
             without,
             only,
+            tests_cuda: cuda,
         }),
         None => return run_daemon(&arguments),
     }

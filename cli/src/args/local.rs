@@ -50,7 +50,7 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "NAME")]
     pub(crate) storage: Option<String>,
     /// How long to wait until the cluster is ready
-    #[arg(long, value_parser = parse_duration, default_value = "30s")]
+    #[arg(long, value_parser = parse_duration, default_value = "90s")]
     pub(crate) ready_within: std::time::Duration,
 }
 

@@ -160,7 +160,7 @@ fn gpu_fix(cause: GpuFaultCause, name: &str, gpu: u16) -> String {
         GpuFaultCause::Occupied => {
             "stop the process that holds its memory; the GPU returns by itself".to_owned()
         }
-        GpuFaultCause::Unresponsive => {
+        GpuFaultCause::Unresponsive | GpuFaultCause::CudaFails => {
             "`berth doctor --local` there looks at the driver".to_owned()
         }
         GpuFaultCause::Other => {

@@ -16,6 +16,7 @@ use crate::gpus::GpuTracker;
 use crate::health::HealthTracker;
 use crate::hooks::{EnabledHooks, HookTracker};
 use crate::input::AgentInput;
+use crate::input::AgentInput::DriverChecked;
 use crate::lease::LeaderLease;
 use crate::masters::KnownMasters;
 use crate::node_health::HealthSource::{self, DiskSpace, Fabric, HealthCheck};
@@ -241,9 +242,8 @@ impl AgentCore {
             AgentInput::Shutdown(shuts_down) => self.on_shutdown(now_ms, shuts_down),
             AgentInput::Interruption { left_ms } => self.on_interruption(now_ms, left_ms, effects),
             AgentInput::RebootFailed(reason) => self.on_reboot_failed(&reason),
-            AgentInput::DriverChecked { check, fault } => {
-                self.on_driver_checked(check, fault, effects)
-            }
+            DriverChecked { check, fault } => self.on_driver_checked(check, fault, effects),
+            AgentInput::DriverLoaded => self.on_driver_loaded(effects),
             AgentInput::GpuCount { count } => self.on_gpu_count(count),
             AgentInput::GpuReplaced { gpu } => self.on_gpu_replaced(gpu),
             AgentInput::GpuObserved { gpu, observation } => {

@@ -23,6 +23,8 @@ pub const GPU_WAIT_TIMEOUT_MS: u64 = 30_000;
 /// How long a GPU without tasks may stay busy before it is reported as occupied; the driver needs a moment to free
 /// memory. Shorter than `GPU_WAIT_TIMEOUT_MS`, so that masters learn of it before a waiting task blames the node.
 const OCCUPIED_AFTER_MS: u64 = GPU_WAIT_TIMEOUT_MS / 3;
+/// How long tasks wait for the first driver check. Shorter than `GPU_WAIT_TIMEOUT_MS`, so that a hung one fails none.
+const FIRST_CHECK_WAIT_MS: u64 = GPU_WAIT_TIMEOUT_MS / 3;
 /// Interval between poll requests while a task waits for GPUs.
 const POLL_RETRY_MS: u64 = 500;
 
@@ -215,6 +217,8 @@ pub(crate) struct GpuTracker {
     /// Sequence numbers of the latest requested and the latest completed driver check.
     pub(crate) requested_driver_check: u64,
     pub(crate) completed_driver_check: u64,
+    /// Until when tasks wait for the first driver check; 0 once it has completed.
+    first_check_until_ms: u64,
     /// The error with which the driver rejects new processes, if it does.
     pub(crate) driver_fault: Option<String>,
 }
@@ -289,6 +293,20 @@ impl AgentCore {
         allocated.max().map_or(0, |gpu| usize::from(*gpu) + 1)
     }
 
+    /// Returns the sequence number of the requested check.
+    pub(crate) fn request_driver_check(&mut self, effects: &mut Vec<AgentEffect>) -> u64 {
+        self.gpus.requested_driver_check += 1;
+        let check = self.gpus.requested_driver_check;
+        effects.push(AgentEffect::CheckDriver { check });
+        check
+    }
+
+    pub(crate) fn on_driver_loaded(&mut self, effects: &mut Vec<AgentEffect>) {
+        if self.request_driver_check(effects) == 1 {
+            self.gpus.first_check_until_ms = self.gpus.now_ms + FIRST_CHECK_WAIT_MS;
+        }
+    }
+
     /// Handles the result of opening the driver in a new process. Running processes, including the agent's probe, do
     /// not notice an upgrade of the driver's libraries.
     pub(crate) fn on_driver_checked(
@@ -304,8 +322,9 @@ impl AgentCore {
             for gpu in (0u16..).take(self.gpus.devices.len()) {
                 self.refresh_gpu_status(gpu);
             }
-            self.retry_gpu_waiters(effects);
         }
+        self.gpus.first_check_until_ms = 0;
+        self.retry_gpu_waiters(effects);
         self.report_withheld_exits();
     }
 
@@ -426,6 +445,9 @@ impl AgentCore {
         let mut worst = GpuAvailability::Free;
         if self.gpus.devices.is_empty() || shares.is_empty() {
             return worst;
+        }
+        if self.gpus.now_ms < self.gpus.first_check_until_ms {
+            worst = GpuAvailability::NotYet("the GPU driver was not checked yet".into());
         }
         let mut tenants = GpuTenants {
             pids: self.running_tasks().map(|(key, pid)| (pid, key)).collect(),

@@ -21,8 +21,8 @@ use crate::task::LocalPhase;
 const MAX_RECENT_XIDS: usize = 64;
 /// Maximum time for which an exit waits for a GPU poll.
 const POLL_WAIT_MS: u64 = 500;
-/// Maximum time for which an exit waits for a driver check.
-const DRIVER_WAIT_MS: u64 = 6_000;
+/// Maximum time for which an exit waits for a driver check. CUDA takes seconds to start on eight GPUs.
+const DRIVER_WAIT_MS: u64 = 15_000;
 /// A task that fails within this time may have failed to open its GPUs, since imports and downloads come first.
 const EARLY_FAILURE_MS: u64 = 600_000;
 
@@ -248,10 +248,7 @@ impl AgentCore {
             && exit.code > 0
             && exit.at_ms < started_ms + EARLY_FAILURE_MS
         {
-            self.gpus.requested_driver_check += 1;
-            let check = self.gpus.requested_driver_check;
-            withheld.driver_check = Some(check);
-            effects.push(AgentEffect::CheckDriver { check });
+            withheld.driver_check = Some(self.request_driver_check(effects));
         }
         self.health.withheld.insert(key, withheld);
         true

@@ -121,6 +121,8 @@ pub enum AgentInput {
     },
     /// The size of the GPU roster read from the driver. Without this input, GPUs are assumed to be as advertised.
     GpuCount { count: u16 },
+    /// A new probe has loaded the driver.
+    DriverLoaded,
     /// Another device has taken this roster index.
     GpuReplaced { gpu: u16 },
     /// A GPU was polled.

@@ -31,6 +31,8 @@ const MAX_EVENTS_PER_BATCH: usize = 512;
 const KEEPER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a node with no recorded GPU inventory waits for the driver before it registers without GPUs.
 const GPU_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while the driver is still initialising the GPUs.
+const GPU_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this long, readiness is reported to systemd even if no master is reachable: adopted tasks need the agent.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -134,7 +136,11 @@ impl EventLoop {
     /// earlier.
     fn start_dialler_if_ready(&mut self, started: Instant) {
         let gpus_known = self.agent.gpus.as_ref().is_none_or(GpuInventory::is_known);
-        if (gpus_known || started.elapsed() >= GPU_DISCOVERY_TIMEOUT)
+        let timeout = match &self.agent.gpus {
+            Some(gpus) if gpus.is_first_probe_running() => GPU_STARTUP_TIMEOUT,
+            _ => GPU_DISCOVERY_TIMEOUT,
+        };
+        if (gpus_known || started.elapsed() >= timeout)
             && let Some(dialler) = self.dialler.take()
         {
             tokio::spawn(dialler.run(self.events.clone()));

@@ -14,7 +14,7 @@ use crate::checkpoint::copies::serve::is_serving;
 use crate::config::{DaemonConfig, TelemetryConfig};
 use crate::daemon::agent::Agent;
 use crate::daemon::event::AgentEvent;
-use crate::gpu::driver_check::DriverChecker;
+use crate::gpu::driver_check::{CheckRequest, DriverChecker};
 use crate::gpu::inventory::InventoryOutcome;
 use crate::gpu::supervisor::{self as probes, ProbeUpdate};
 use crate::health::{disk_space, hooks};
@@ -116,7 +116,7 @@ impl Agent {
         let has_gpus = self
             .gpus
             .as_ref()
-            .is_some_and(|gpus| !gpus.advertised.is_empty());
+            .is_some_and(|gpus| gpus.driver.is_some() || !gpus.advertised.is_empty());
         if has_gpus && self.machine.driver_checked_at.elapsed() >= DRIVER_CHECK_INTERVAL {
             self.check_driver(PERIODIC_CHECK);
         }
@@ -124,8 +124,14 @@ impl Agent {
 
     pub(super) fn check_driver(&mut self, check: u64) {
         self.machine.driver_checked_at = Instant::now();
-        if let Some(checker) = &self.machine.driver_checker {
-            checker.request(check);
+        if let Some(checker) = &self.machine.driver_checker
+            && let Some(gpus) = &self.gpus
+        {
+            checker.request(CheckRequest {
+                id: check,
+                is_idle: gpus.is_idle(),
+                listed: gpus.driver.as_ref().map(|driver| driver.gpus),
+            });
         }
     }
 
@@ -144,16 +150,17 @@ impl Agent {
         };
 
         let events = self.events.clone();
-        let checker = DriverChecker::start(settings.clone(), move |check, fault| {
+        let probe = probes::start(settings.clone(), move |update| {
+            events.send(AgentEvent::GpuUpdate(update))
+        });
+        let events = self.events.clone();
+        let checker = DriverChecker::start(settings, probe.clone(), move |check, fault| {
             let checked = AgentInput::DriverChecked { check, fault };
             events.send(AgentEvent::CoreInput(checked));
         });
         self.machine.driver_checker = Some(checker);
 
-        let events = self.events.clone();
-        gpus.set_monitor(probes::start(settings, move |update| {
-            events.send(AgentEvent::GpuUpdate(update))
-        }));
+        gpus.set_monitor(probe);
         let count = gpus.count_input();
         self.push_input(count);
     }

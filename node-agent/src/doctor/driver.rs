@@ -13,13 +13,14 @@ use berth_api::diagnosis::{Diagnosis, GpuProbeCounts};
 use berth_types::GpuCondition;
 use berth_types::units::pluralise;
 
+use crate::gpu::driver_check::add_cuda_test;
 use crate::gpu::inventory::FABRIC_DOWN;
 use crate::gpu::protocol::{DriverInfo, ProbeMessage};
 use crate::launch::devices;
 use crate::task::directories::entries;
 
 /// Without persistence mode, the first call takes seconds for each GPU.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 const HARDWARE_REPORT_VERSION: u32 = 1;
 
 /// The collected output of one probe run.
@@ -27,15 +28,28 @@ const HARDWARE_REPORT_VERSION: u32 = 1;
 pub(super) struct DriverSurvey {
     driver: Option<DriverInfo>,
     failure: Option<String>,
+    awaits_cuda: bool,
+    cuda_fault: Option<String>,
     /// The first reading of each GPU.
     readings: Vec<GpuReading>,
     identities: Vec<GpuIdentity>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SurveyScope {
+    Readings,
+    ReadingsAndCuda,
+}
+
 /// Runs a probe until it has read each GPU once, fails or times out.
-pub(super) fn survey() -> io::Result<DriverSurvey> {
-    let mut probe = Command::new(std::env::current_exe()?)
-        .arg("nvml-probe")
+pub(super) fn survey(scope: SurveyScope) -> io::Result<DriverSurvey> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("nvml-probe");
+    let awaits_cuda = scope == SurveyScope::ReadingsAndCuda;
+    if awaits_cuda {
+        add_cuda_test(&mut command);
+    }
+    let mut probe = command
         // The probe exits at the end of its input, so keep that open.
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -47,7 +61,10 @@ pub(super) fn survey() -> io::Result<DriverSurvey> {
         std::thread::spawn(move || output_lines.try_for_each(|line| sender.send(line)));
     }
 
-    let mut survey = DriverSurvey::default();
+    let mut survey = DriverSurvey {
+        awaits_cuda,
+        ..DriverSurvey::default()
+    };
     let deadline = Instant::now() + SURVEY_TIMEOUT;
     while !survey.is_complete()
         && let Ok(line) = lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
@@ -90,6 +107,10 @@ impl DriverSurvey {
             ProbeMessage::Driver(driver) => self.driver = Some(driver),
             ProbeMessage::Gpu(identity) => self.identities.push(identity),
             ProbeMessage::Failed { reason } => self.failure = Some(reason),
+            ProbeMessage::Cuda { fault } => {
+                self.awaits_cuda = false;
+                self.cuda_fault = fault;
+            }
             ProbeMessage::Reading { reading, .. }
                 if self.readings.iter().all(|r| r.index != reading.index) =>
             {
@@ -130,7 +151,7 @@ impl DriverSurvey {
 
     fn is_complete(&self) -> bool {
         let has_read_all = self.driver.is_some() && self.readings.len() >= self.listed_gpus();
-        has_read_all || self.failure.is_some()
+        (has_read_all && !self.awaits_cuda) || self.failure.is_some()
     }
 
     fn unresponsive_gpus(&self) -> usize {
@@ -235,6 +256,14 @@ impl DriverSurvey {
         let unresponsive = self.unresponsive_gpus();
         if unresponsive > 0 {
             return fault(format!("{unresponsive} of {listed} GPUs do not answer"));
+        }
+        if let Some(reason) = &self.cuda_fault {
+            let fix =
+                "repair that, or restart the machine; the GPUs return to service by themselves";
+            return Diagnosis::new("driver", Failed, reason.clone(), fix);
+        }
+        if self.awaits_cuda {
+            return fault("CUDA hangs or crashes as it starts".to_owned());
         }
         let version = driver.version.as_deref().unwrap_or("of unknown version");
         let finding = format!("{version}, with {}", pluralise(listed, "GPU"));

@@ -18,14 +18,16 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let root = host::HostRoot(Path::new("/"));
     if only_gpus {
-        let counts = driver::survey()?.into_gpu_counts(root.gpus_on_bus());
+        let counts =
+            driver::survey(driver::SurveyScope::Readings)?.into_gpu_counts(root.gpus_on_bus());
         return writeln!(out, "{}", serde_json::to_string(&counts)?);
     }
 
     let mut diagnoses = Vec::new();
     // Skip the driver checks inside a task, which sees only its job's GPUs. The masters know the health of all of them.
     if std::env::var_os("BERTH_TASK_DIR").is_none() {
-        diagnoses.extend(driver::survey()?.diagnose(root.gpus_on_bus()));
+        let survey = driver::survey(driver::SurveyScope::ReadingsAndCuda)?;
+        diagnoses.extend(survey.diagnose(root.gpus_on_bus()));
     }
     if let Some(offered) = offered
         && let Some(missing) = driver::diagnose_missing_gpus(offered, root.gpus_on_bus())
@@ -51,7 +53,8 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
 
 /// Prints the driver's data for this machine's GPUs as JSON, which the fake NVML can replay in tests.
 pub fn print_hardware_report() -> io::Result<()> {
-    writeln!(io::stdout().lock(), "{:#}", driver::survey()?.into_report())
+    let survey = driver::survey(driver::SurveyScope::Readings)?;
+    writeln!(io::stdout().lock(), "{:#}", survey.into_report())
 }
 
 /// Reports a fault if the container runtime cannot even print its version.

@@ -1,5 +1,5 @@
-//! Checks that a new process can use the GPU driver. After the driver's libraries are upgraded, the long-lived probe
-//! keeps working while new processes fail.
+//! Checks that a new process can use the GPU driver and start CUDA. The long-lived probe notices neither an upgrade of
+//! the driver's libraries nor a new NVIDIA card.
 
 use tokio::process::Child;
 use tokio::sync::{mpsc, watch};
@@ -7,41 +7,81 @@ use tokio::time::timeout;
 
 use crate::gpu::location::DriverLocation;
 use crate::gpu::protocol::ProbeMessage;
-use crate::gpu::supervisor::{ProbeSettings, kill_and_reap, read_messages};
+use crate::gpu::supervisor::{ProbeHandle, ProbeSettings, kill_and_reap, read_messages};
 
-/// Handle for requesting driver checks. Its channel holds the highest check ID requested so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CheckRequest {
+    pub(crate) id: u64,
+    /// Whether the GPUs can be opened without disturbing a job or a reset.
+    pub(crate) is_idle: bool,
+    /// The number of GPUs that the long-lived probe has found.
+    pub(crate) listed: Option<u16>,
+}
+
+/// What the checks have found. Each part stands until a later check gets that far.
+#[derive(Default)]
+struct DriverVerdict {
+    nvml_fault: Option<String>,
+    cuda_fault: Option<String>,
+    listed: u16,
+}
+
+/// Handle for requesting driver checks. Its channel holds the latest request, with the highest ID so far.
 #[derive(Debug)]
-pub(crate) struct DriverChecker(watch::Sender<u64>);
+pub(crate) struct DriverChecker(watch::Sender<CheckRequest>);
 
 impl DriverChecker {
     /// Starts the checker. After each check, `on_result` gets the highest ID requested before the check began, and the
     /// driver's error, if any.
     pub(crate) fn start(
         settings: ProbeSettings,
+        probe: ProbeHandle,
         on_result: impl Fn(u64, Option<String>) + Send + 'static,
     ) -> Self {
-        let (sender, mut requests) = watch::channel(0);
+        let (sender, mut requests) = watch::channel(CheckRequest::default());
         tokio::spawn(async move {
-            let mut fault = None;
+            let mut verdict = DriverVerdict::default();
+            let mut last_id = 0;
             while requests.changed().await.is_ok() {
-                let check_id = *requests.borrow_and_update();
+                let request = *requests.borrow_and_update();
                 let mut command = settings.command();
-                // No GPU has this index, so the check cannot open a GPU that is awaiting a reset.
-                let mut child = match command.arg(format!("--only={}", u16::MAX)).spawn() {
+                // No GPU has this index, so NVML does not open a GPU that is awaiting a reset.
+                command.arg(format!("--only={}", u16::MAX));
+                // CUDA opens them all, so a periodic check of a busy node leaves it out unless it has failed.
+                let tests_cuda =
+                    request.id > last_id || request.is_idle || verdict.cuda_fault.is_some();
+                last_id = request.id;
+                if tests_cuda {
+                    add_cuda_test(command.as_std_mut());
+                }
+                let mut child = match command.spawn() {
                     Ok(child) => child,
                     Err(error) => {
                         tracing::warn!(%error, "cannot start a check of the GPU driver");
-                        // A failed spawn says nothing about the driver, so the last verdict stands.
-                        on_result(check_id, fault.clone());
+                        on_result(request.id, verdict.fault(&settings));
                         continue;
                     }
                 };
+                let mut messages = messages_of(&mut child);
+                let read = async {
+                    while let Some(Ok(message)) = messages.recv().await {
+                        let is_last = match &message {
+                            ProbeMessage::Driver(_) => !tests_cuda,
+                            other => matches!(other, ProbeMessage::Cuda { .. }),
+                        };
+                        verdict.record(message);
+                        if is_last {
+                            break;
+                        }
+                    }
+                };
                 // Detecting a hung driver is left to the long-lived probe.
-                let verdict = timeout(settings.deadline, read_verdict(&mut child)).await;
-                if let Ok(Some(verdict)) = verdict {
-                    fault = verdict.err().map(|reason| explain(&settings, reason));
+                let _ = timeout(settings.startup_deadline(), read).await;
+                on_result(request.id, verdict.fault(&settings));
+                let listed = std::mem::take(&mut verdict.listed);
+                if request.listed.is_some_and(|known| listed > known) {
+                    probe.rediscover();
                 }
-                on_result(check_id, fault.clone());
                 // Wait for a stuck check before starting another, so that they cannot pile up.
                 if let Some(mut stuck) = kill_and_reap(child).await {
                     let _ = stuck.wait().await;
@@ -52,9 +92,40 @@ impl DriverChecker {
     }
 
     /// Requests a check. Requests made while one is running share the next.
-    pub(crate) fn request(&self, check_id: u64) {
-        self.0.send_modify(|newest| *newest = check_id.max(*newest));
+    pub(crate) fn request(&self, request: CheckRequest) {
+        self.0.send_modify(|newest| {
+            let id = request.id.max(newest.id);
+            *newest = CheckRequest { id, ..request };
+        });
     }
+}
+
+impl DriverVerdict {
+    fn record(&mut self, message: ProbeMessage) {
+        match message {
+            ProbeMessage::Driver(driver) => {
+                self.nvml_fault = None;
+                self.listed = driver.gpus;
+            }
+            ProbeMessage::Failed { reason } => self.nvml_fault = Some(reason),
+            ProbeMessage::Cuda { fault } => self.cuda_fault = fault,
+            _ => {}
+        }
+    }
+
+    fn fault(&self, settings: &ProbeSettings) -> Option<String> {
+        match &self.nvml_fault {
+            Some(reason) => Some(explain(settings, reason.clone())),
+            None => self.cuda_fault.clone(),
+        }
+    }
+}
+
+/// Makes a probe test CUDA.
+pub(crate) fn add_cuda_test(probe: &mut std::process::Command) {
+    probe.arg("--cuda").env_remove("CUDA_VISIBLE_DEVICES");
+    // An MPS daemon serves one user at a time, so as its client the test would queue with the jobs.
+    probe.env("CUDA_MPS_PIPE_DIRECTORY", "/nonexistent");
 }
 
 /// Replaces the probe's error if the cause is that the GPU Operator has no driver ready.
@@ -65,15 +136,10 @@ fn explain(settings: &ProbeSettings, reason: String) -> String {
     }
 }
 
-/// Reads whether the probe could load the driver; `None` if its output ends or is malformed before that.
-async fn read_verdict(child: &mut Child) -> Option<Result<(), String>> {
-    let (sender, mut messages) = mpsc::channel(1);
-    tokio::spawn(read_messages(child.stdout.take()?, sender));
-    loop {
-        match messages.recv().await?.ok()? {
-            ProbeMessage::Driver(_) => return Some(Ok(())),
-            ProbeMessage::Failed { reason } => return Some(Err(reason)),
-            _ => {}
-        }
+fn messages_of(child: &mut Child) -> mpsc::Receiver<Result<ProbeMessage, String>> {
+    let (sender, messages) = mpsc::channel(1);
+    if let Some(stdout) = child.stdout.take() {
+        tokio::spawn(read_messages(stdout, sender));
     }
+    messages
 }

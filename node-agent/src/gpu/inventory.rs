@@ -25,9 +25,6 @@ const MAX_XIDS: usize = 256;
 /// Killed processes that are remembered, so that each is counted once.
 const MAX_TRACKED_LEFTOVERS: usize = 1_024;
 
-/// The ID of a driver check that the core did not request.
-const UNREQUESTED_CHECK: u64 = 0;
-
 /// The reason shown when a node's GPUs respond but their fabric is down.
 pub(crate) const FABRIC_DOWN: &str =
     "the NVLink fabric is not set up, so CUDA cannot start; see nvidia-fabricmanager.service";
@@ -172,6 +169,21 @@ impl GpuInventory {
         self.was_restored || self.is_complete()
     }
 
+    /// Whether the first probe has neither failed nor been replaced.
+    pub(crate) fn is_first_probe_running(&self) -> bool {
+        self.probes_started == 1 && self.probe_pid.is_some()
+    }
+
+    /// Whether no GPU computes, hangs or awaits a reset.
+    pub(crate) fn is_idle(&self) -> bool {
+        let readings = self.slots.iter().filter_map(|gpu| gpu.reading.as_ref());
+        let mut processes = readings.flat_map(|reading| reading.processes.iter().flatten());
+        let hangs = |gpu: &GpuSlot| gpu.condition == GpuCondition::Unresponsive;
+        self.released.is_empty()
+            && !self.slots.iter().any(hangs)
+            && processes.all(|process| process.graphics_only)
+    }
+
     /// Whether every GPU that the driver lists is accounted for.
     fn is_fully_enumerated(&self) -> bool {
         let listed = self.driver.as_ref().map(|driver| usize::from(driver.gpus));
@@ -191,11 +203,10 @@ impl GpuInventory {
                 self.on_probe_started(&without, &mut outcome);
             }
             ProbeUpdate::Driver(driver) => {
-                // A probe that has just loaded the driver is as good as a passed check.
-                outcome.inputs.push(AgentInput::DriverChecked {
-                    check: UNREQUESTED_CHECK,
-                    fault: None,
-                });
+                // The check that follows opens every GPU, which would block a reset.
+                if self.released.is_empty() {
+                    outcome.inputs.push(AgentInput::DriverLoaded);
+                }
                 self.driver = Some(driver);
                 self.rebuild_advertised(&mut outcome);
             }

@@ -31,6 +31,10 @@ pub enum ProbeMessage {
     },
     /// The driver reported an XID error.
     Xid(GpuXid),
+    /// The result of the CUDA test, if one was requested.
+    Cuda { fault: Option<String> },
+    /// The driver lists other GPUs now, so the probe must be replaced.
+    Outdated,
     /// The probe is alive. Sent by a thread that never calls the driver.
     #[serde(rename = "beat")]
     Heartbeat(ProbeHeartbeat),

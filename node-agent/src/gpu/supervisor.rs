@@ -8,7 +8,8 @@
 //! A GPU that needs a reset is released: no process may have it open meanwhile, so the probe is replaced by one that
 //! does not touch it. Every half a minute another child briefly checks that GPU, until it can be used again.
 //!
-//! A probe is also replaced as soon as the [`DriverLocation`] changes, so that the GPU Operator can unload its driver.
+//! A probe is also replaced as soon as the [`DriverLocation`] changes, so that the GPU Operator can unload its driver,
+//! and when the driver lists other GPUs.
 //!
 //! The pause doubles with each restart and is reset once a probe has run for long enough. No other part
 //! of the agent waits for the probe. A killed child that is stuck in the kernel is abandoned, but once there are
@@ -17,13 +18,14 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuReading, GpuXid};
 use berth_types::GpuCondition;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep, timeout, timeout_at};
 
@@ -43,6 +45,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 const RESET_CHECK_INTERVALS: u32 = 30;
 /// How often the driver's location is checked.
 const LOCATE_INTERVAL: Duration = Duration::from_millis(500);
+/// The calls that initialise GPUs, which takes seconds for each without persistence mode.
+const STARTUP_CALLS: [&str; 2] = ["nvmlInit", "nvmlDeviceGetHandleByIndex"];
+const STARTUP_DEADLINE_FACTOR: u32 = 12;
 const MESSAGE_BUFFER: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,12 +103,20 @@ pub enum ProbeUpdate {
 
 /// Handle to a supervised probe. Dropping it stops the supervisor.
 #[derive(Clone, Debug)]
-pub struct ProbeHandle(watch::Sender<u64>);
+pub struct ProbeHandle {
+    polls: watch::Sender<u64>,
+    outdated: Arc<Notify>,
+}
 
 impl ProbeHandle {
+    /// Replaces the running probe, which counted the GPUs only when it started.
+    pub(super) fn rediscover(&self) {
+        self.outdated.notify_waiters();
+    }
+
     /// Requests readings at once. Readings that begin afterwards carry `poll`, which must increase.
     pub fn request_poll(&self, poll: u64) {
-        self.0.send_if_modified(|newest| {
+        self.polls.send_if_modified(|newest| {
             let grows = poll > *newest;
             *newest = poll.max(*newest);
             grows
@@ -112,6 +125,19 @@ impl ProbeHandle {
 }
 
 impl ProbeSettings {
+    pub(super) fn startup_deadline(&self) -> Duration {
+        self.deadline.saturating_mul(STARTUP_DEADLINE_FACTOR)
+    }
+
+    fn is_overdue(&self, call: &PendingCall) -> bool {
+        let deadline = if STARTUP_CALLS.contains(&call.call.as_str()) {
+            self.startup_deadline()
+        } else {
+            self.deadline
+        };
+        Duration::from_millis(call.for_ms) >= deadline
+    }
+
     pub(super) fn location(&self) -> DriverLocation {
         match &self.library {
             Some(library) => DriverLocation::Path(library.clone()),
@@ -159,7 +185,8 @@ impl ProbeSettings {
             return check;
         };
         if let Some(stdout) = child.stdout.take()
-            && let Ok(Some(condition)) = timeout(self.deadline, first_condition(stdout)).await
+            && let Ok(Some(condition)) =
+                timeout(self.startup_deadline(), first_condition(stdout)).await
         {
             check.is_reset = condition != GpuCondition::ResetRequired;
         }
@@ -226,8 +253,12 @@ pub fn start(
         stuck: Vec::new(),
         released: BTreeSet::new(),
     };
-    tokio::spawn(supervisor.run());
-    ProbeHandle(sender)
+    let outdated = Arc::new(Notify::new());
+    tokio::spawn(supervisor.run(Arc::clone(&outdated)));
+    ProbeHandle {
+        polls: sender,
+        outdated,
+    }
 }
 
 struct ProbeSupervisor<N> {
@@ -243,7 +274,7 @@ struct ProbeSupervisor<N> {
 /// Why a probe was stopped.
 enum StopReason {
     HandleDropped,
-    /// The set of released GPUs or the driver's location has changed.
+    /// The set of listed or released GPUs or the driver's location has changed.
     Reconfigure,
     /// Some calls hang; others do not.
     Hanging,
@@ -252,7 +283,7 @@ enum StopReason {
 }
 
 impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
-    async fn run(mut self) {
+    async fn run(mut self, outdated: Arc<Notify>) {
         let mut backoff = INITIAL_BACKOFF;
         let settings = self.settings.clone();
         for restarts in 0.. {
@@ -270,6 +301,11 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                     let stop = tokio::select! {
                         stop = self.follow(&mut child, started + backoff) => stop,
                         () = settings.wait_for_driver_change(&location) => StopReason::Reconfigure,
+                        () = outdated.notified() => {
+                            // The driver's indices may have shifted.
+                            self.released.clear();
+                            StopReason::Reconfigure
+                        }
                     };
                     if let Some(stuck) = kill_and_reap(child).await {
                         self.stuck.push(stuck);
@@ -396,6 +432,9 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
         released: &mut BTreeSet<u16>,
         restart_after: Instant,
     ) -> Option<StopReason> {
+        if matches!(message, ProbeMessage::Outdated) {
+            return Some(StopReason::Reconfigure);
+        }
         let is_heartbeat = matches!(message, ProbeMessage::Heartbeat(_));
         if let Some(gpu) = gpu_to_release(&message) {
             released.insert(gpu);
@@ -422,15 +461,16 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
             ProbeMessage::Reading { poll, reading } => ProbeUpdate::Reading { poll, reading },
             ProbeMessage::Xid(xid) => ProbeUpdate::Xid(xid),
             ProbeMessage::Heartbeat(ProbeHeartbeat { mut waiting, .. }) => {
-                let deadline = self.settings.deadline.as_millis();
-                waiting.retain(|call| u128::from(call.for_ms) >= deadline);
+                waiting.retain(|call| self.settings.is_overdue(call));
                 if waiting.is_empty() {
                     return false;
                 }
                 (self.on_update)(ProbeUpdate::Hanging(waiting));
                 return true;
             }
-            ProbeMessage::Failed { .. } => return false,
+            ProbeMessage::Failed { .. } | ProbeMessage::Cuda { .. } | ProbeMessage::Outdated => {
+                return false;
+            }
         };
         (self.on_update)(update);
         false

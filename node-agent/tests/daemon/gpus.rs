@@ -33,9 +33,11 @@ impl GpuNode {
             .local_addr()
             .unwrap()
             .port();
+        // The agent looks for CUDA beside NVML.
+        let library = dir.path().join("libcuda.so.1");
+        std::os::unix::fs::symlink(berth_fake_nvml::library_path().unwrap(), &library).unwrap();
         let extra_config = format!(
-            "gpus = \"auto\"\nmetrics = \"127.0.0.1:{port}\"\n[telemetry]\ninterval = \"50ms\"\ndeadline = \"1500ms\"\nlibrary = {:?}\n",
-            berth_fake_nvml::library_path().unwrap()
+            "gpus = \"auto\"\nmetrics = \"127.0.0.1:{port}\"\n[telemetry]\ninterval = \"50ms\"\ndeadline = \"1500ms\"\nlibrary = {library:?}\n"
         );
         let file = player.file().to_path_buf();
         let env = [("FAKE_NVML_SCENARIO", file.as_path())];

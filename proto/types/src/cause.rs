@@ -118,6 +118,7 @@ pub enum GpuFaultCause {
     ComputeProhibited,
     /// The driver's library and its kernel module have different versions.
     DriverMismatch,
+    CudaFails,
     Unresponsive,
     /// For example an XID or a failed health test.
     Other,
@@ -131,6 +132,7 @@ impl GpuFaultCause {
     pub const MEMORY_UNKNOWN: &str = "does not say whether its memory is free";
     pub const NO_MIG_INSTANCES: &str = "is in MIG mode without instances";
     pub const COMPUTE_PROHIBITED: &str = "has the compute mode PROHIBITED";
+    pub const CUDA_FAILS: &str = "CUDA cannot start";
     pub const UNRESPONSIVE: &str = "does not answer";
     pub const DRIVER_HANGS: &str = "does not answer: its driver hangs or is not loaded";
     /// NVML's own wording.
@@ -152,6 +154,8 @@ impl GpuFaultCause {
             Self::ComputeProhibited
         } else if text.contains(Self::DRIVER_MISMATCH) {
             Self::DriverMismatch
+        } else if text.contains(Self::CUDA_FAILS) {
+            Self::CudaFails
         } else if text.contains(Self::UNRESPONSIVE) {
             Self::Unresponsive
         } else {

@@ -150,6 +150,9 @@ pub struct NvmlScenario {
     /// Simulates upgraded driver files: new processes cannot initialise NVML, while running ones continue.
     #[serde(default)]
     pub version_mismatch: bool,
+    /// What `cuInit` returns, if the library is also linked as `libcuda.so.1`.
+    #[serde(default)]
+    pub cuda_error: i32,
     /// GPUs in the driver's order.
     #[serde(default)]
     pub gpu: Vec<FakeGpu>,

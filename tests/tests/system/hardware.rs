@@ -183,6 +183,39 @@ fn hardware_report_round_trips_and_omits_identifiers() {
     }
 }
 
+#[test]
+fn doctor_blames_cuda_only_for_errors_that_affect_all_tasks() {
+    let binaries = TestBinaries::find().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let library = berth_fake_nvml::library_path().unwrap();
+    for name in ["libnvidia-ml.so.1", "libcuda.so.1"] {
+        std::os::unix::fs::symlink(&library, dir.path().join(name)).unwrap();
+    }
+    for (code, mig_mode, is_blamed) in [
+        (0, 0.0, false),
+        (802, 1.0, true),
+        (999, 0.0, true),
+        (999, 1.0, false),
+        (34, 0.0, false), // a stub library
+        (46, 0.0, false), // busy in exclusive mode
+    ] {
+        let mut scenario = NvmlScenario::healthy(8);
+        scenario.cuda_error = code;
+        scenario.set_reading(0, "mig_mode", mig_mode);
+        let file = dir.path().join("scenario");
+        std::fs::write(&file, scenario.to_toml().unwrap()).unwrap();
+        let mut doctor = Command::new(&binaries.agent);
+        doctor.arg("doctor").env("LD_LIBRARY_PATH", dir.path());
+        let output = doctor.env("FAKE_NVML_SCENARIO", file).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(
+            text.contains("CUDA cannot start"),
+            is_blamed,
+            "{code}: {text}"
+        );
+    }
+}
+
 mod smoke {
     use super::*;
 

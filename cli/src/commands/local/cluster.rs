@@ -18,7 +18,7 @@ use crate::process::shutdown_signal;
 
 /// How often `berth dev` checks that its daemons are still running.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
-const DEV_READY_TIMEOUT: Duration = Duration::from_secs(30);
+const DEV_READY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The default number of simulated GPUs per node.
 pub(super) const DEFAULT_SIMULATED_GPUS: u32 = 2;

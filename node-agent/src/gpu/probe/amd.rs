@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use berth_agent_core::telemetry::{
     GpuEcc, GpuIdentity, GpuMemory, GpuPath, GpuPcie, GpuProcess, GpuReading,
 };
 use berth_types::GpuCondition;
 
-use super::caller::GpuUnavailable;
 use super::process::ProcessCache;
 use crate::task::directories::entries;
 
@@ -33,14 +33,14 @@ const INTEGRATED_GFX_VERSIONS: [u64; 12] = [
     110_503,
 ];
 
+const SETTLE_TIME: Duration = Duration::from_millis(250);
+
 type KfdProperties = BTreeMap<String, u64>;
 
 /// One GPU, or one compute partition.
 #[derive(Debug)]
 pub(super) struct AmdGpu {
     pub(super) identity: GpuIdentity,
-    /// The GPU's directory in the KFD topology.
-    node: PathBuf,
     /// The PCI device directory. `None` for a partition, since its readings cover the whole card.
     device: Option<PathBuf>,
     /// Where KFD lists processes.
@@ -77,35 +77,66 @@ fn property(properties: &KfdProperties, name: &str) -> u64 {
     properties.get(name).copied().unwrap_or(0)
 }
 
-/// Finds all GPUs except integrated ones, in ROCm's order.
-pub(super) fn discover(sysfs: &Path) -> Vec<AmdGpu> {
-    let numbered = |dir: PathBuf| Some((dir.file_name()?.to_str()?.parse::<u32>().ok()?, dir));
-    let dirs: BTreeMap<u32, PathBuf> = entries(&sysfs.join("class/kfd/kfd/topology/nodes"))
-        .filter_map(numbered)
-        .collect();
-    // Nodes without SIMD units are CPUs.
-    let nodes: Vec<_> = dirs
-        .into_values()
-        .map(|dir| (read_properties(&dir.join("properties")), dir))
-        .filter(|(props, _)| property(props, "simd_count") > 0)
-        .collect();
+/// The GPU nodes that KFD lists, with their directories. Removing one renumbers those after it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct KfdTopology(Vec<(KfdProperties, PathBuf)>);
 
-    // A partition's number is the PCI function of its address, in the low three bits.
-    let card = |props: &KfdProperties| {
-        let bus_and_slot = property(props, "location_id") >> 3;
-        (property(props, "domain"), bus_and_slot)
-    };
-    let mut gpus = Vec::new();
-    for (rocm_index, (props, node)) in (0u16..).zip(&nodes) {
-        if !INTEGRATED_GFX_VERSIONS.contains(&property(props, "gfx_target_version")) {
-            let partitions = nodes.iter().filter(|(other, _)| card(other) == card(props));
-            let mut gpu = AmdGpu::from_kfd_node(sysfs, node, props, partitions.count());
-            gpu.identity.index = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
-            gpu.identity.rocm_index = Some(rocm_index);
-            gpus.push(gpu);
+pub(super) fn discover(sysfs: &Path) -> Vec<AmdGpu> {
+    KfdTopology::read(sysfs).gpus(sysfs)
+}
+
+impl KfdTopology {
+    /// KFD rebuilds all directories for each node that it adds or removes, so one reading may miss GPUs that stay.
+    pub(super) fn read_settled(sysfs: &Path) -> Self {
+        let mut topology = Self::read(sysfs);
+        loop {
+            std::thread::sleep(SETTLE_TIME);
+            let again = Self::read(sysfs);
+            if again == topology {
+                return topology;
+            }
+            topology = again;
         }
     }
-    gpus
+
+    fn read(sysfs: &Path) -> Self {
+        let numbered = |dir: PathBuf| Some((dir.file_name()?.to_str()?.parse::<u32>().ok()?, dir));
+        let dirs: BTreeMap<u32, PathBuf> = entries(&sysfs.join("class/kfd/kfd/topology/nodes"))
+            .filter_map(numbered)
+            .collect();
+        // Nodes without SIMD units are CPUs.
+        let mut nodes: Vec<_> = dirs
+            .into_values()
+            .map(|dir| (read_properties(&dir.join("properties")), dir))
+            .filter(|(props, _)| property(props, "simd_count") > 0)
+            .collect();
+        for (props, _) in &mut nodes {
+            // The CPU's highest clock is read anew each time, and follows its frequency policy.
+            props.remove("max_engine_clk_ccompute");
+        }
+        Self(nodes)
+    }
+
+    /// All GPUs except integrated ones, in ROCm's order.
+    pub(super) fn gpus(&self, sysfs: &Path) -> Vec<AmdGpu> {
+        let nodes = &self.0;
+        // A partition's number is the PCI function of its address, in the low three bits.
+        let card = |props: &KfdProperties| {
+            let bus_and_slot = property(props, "location_id") >> 3;
+            (property(props, "domain"), bus_and_slot)
+        };
+        let mut gpus = Vec::new();
+        for (rocm_index, (props, node)) in (0u16..).zip(nodes) {
+            if !INTEGRATED_GFX_VERSIONS.contains(&property(props, "gfx_target_version")) {
+                let partitions = nodes.iter().filter(|(other, _)| card(other) == card(props));
+                let mut gpu = AmdGpu::from_kfd_node(sysfs, node, props, partitions.count());
+                gpu.identity.index = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
+                gpu.identity.rocm_index = Some(rocm_index);
+                gpus.push(gpu);
+            }
+        }
+        gpus
+    }
 }
 
 /// The paths between all pairs of GPUs. xGMI, AMD's equivalent, is reported as NVLink.
@@ -181,17 +212,13 @@ impl AmdGpu {
             },
             processes_dir: sysfs.join("class/kfd/kfd/proc"),
             vram_file: read_text(&node.join("gpu_id")).map(|id| format!("vram_{id}")),
-            node: node.to_owned(),
             device: whole_card,
             hive: property(props, "hive_id"),
         }
     }
 
     /// Takes a reading. Values whose sysfs file is missing are `None`.
-    pub(super) fn read(&self, cache: &mut ProcessCache) -> Result<GpuReading, GpuUnavailable> {
-        if !self.node.join("properties").exists() {
-            return Err(GpuUnavailable::Lost);
-        }
+    pub(super) fn read(&self, cache: &mut ProcessCache) -> GpuReading {
         let mut reading = self.device.as_deref().map(read_device).unwrap_or_default();
         reading.condition = GpuCondition::Answering;
         // KFD lists the processes of all GPUs. Those with memory on this one are using it.
@@ -206,7 +233,7 @@ impl AmdGpu {
         let processes: Vec<_> = entries(&self.processes_dir).filter_map(process).collect();
         cache.retain(processes.iter());
         reading.processes = Some(processes);
-        Ok(reading)
+        reading
     }
 }
 

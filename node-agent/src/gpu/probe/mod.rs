@@ -12,6 +12,7 @@
 
 mod amd;
 mod caller;
+mod cuda;
 mod events;
 mod fabric;
 mod identity;
@@ -24,7 +25,7 @@ mod topology;
 use std::ffi::OsString;
 use std::io::{BufRead, Write};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -58,6 +59,8 @@ pub struct ProbeOptions {
     pub without: Vec<u16>,
     /// If set, the probe reads only this GPU, once, and exits.
     pub only: Option<u16>,
+    /// Whether to test CUDA too, which opens every GPU.
+    pub tests_cuda: bool,
 }
 
 impl ProbeOptions {
@@ -164,10 +167,9 @@ fn find_gpus(context: &Arc<ProbeContext>) {
     let (nvml, driver) = match init_nvml(context, &tracker) {
         Ok(found) => found,
         Err(NvmlError::LibloadingError(_) | NvmlError::DriverNotLoaded)
-            if let gpus = amd::discover(&context.options.sysfs)
-                && !gpus.is_empty() =>
+            if !amd::discover(&context.options.sysfs).is_empty() =>
         {
-            return watch_amd(context, gpus);
+            return watch_amd(context);
         }
         Err(error) => {
             let reason = error.to_string();
@@ -177,6 +179,13 @@ fn find_gpus(context: &Arc<ProbeContext>) {
     };
     let count = driver.gpus;
     emit(&ProbeMessage::Driver(driver));
+    if context.options.tests_cuda {
+        let context = Arc::clone(context);
+        spawn_thread("cuda", move || {
+            let fault = cuda::fault(&context, nvml, count);
+            emit(&ProbeMessage::Cuda { fault });
+        });
+    }
 
     if context.options.only.is_none() {
         // Start listening first: earlier XIDs are lost, and a GPU may get tasks as soon as it is announced.
@@ -228,13 +237,19 @@ fn init_nvml(
     Ok((nvml, driver))
 }
 
-/// Reads AMD's GPUs, a thread for each: sysfs asks the driver, and can hang with it.
-fn watch_amd(context: &Arc<ProbeContext>, gpus: Vec<amd::AmdGpu>) {
+/// Reads AMD's GPUs, a thread for each: sysfs asks the driver, and can hang with it. Returns when the GPUs change.
+fn watch_amd(context: &Arc<ProbeContext>) {
+    let sysfs = &context.options.sysfs;
+    let topology = amd::KfdTopology::read_settled(sysfs);
+    let gpus = topology.gpus(sysfs);
     let count = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
     emit(&ProbeMessage::Driver(DriverInfo {
         gpus: count,
         ..DriverInfo::default()
     }));
+    if context.options.tests_cuda {
+        emit(&ProbeMessage::Cuda { fault: None });
+    }
     for gpu in &gpus {
         emit(&ProbeMessage::Gpu(gpu.identity.clone()));
     }
@@ -242,17 +257,34 @@ fn watch_amd(context: &Arc<ProbeContext>, gpus: Vec<amd::AmdGpu>) {
         paths: amd::paths(&gpus),
     });
 
+    let are_all_lost = Arc::new(AtomicBool::new(false));
     for gpu in gpus {
         if !context.options.is_selected(gpu.identity.index) {
             continue;
         }
         let context = Arc::clone(context);
+        let are_all_lost = Arc::clone(&are_all_lost);
         spawn_thread("gpu", move || {
             let tracker = context.new_tracker(Some(gpu.identity.index));
             run_reading_loop(&context, gpu.identity.index, |processes| {
-                tracker.track("sysfs", || gpu.read(processes))
+                if are_all_lost.load(Ordering::SeqCst) {
+                    return Err(GpuUnavailable::Lost);
+                }
+                Ok(tracker.track("sysfs", || gpu.read(processes)))
             });
         });
+    }
+
+    loop {
+        std::thread::sleep(context.options.interval);
+        let current = amd::KfdTopology::read_settled(sysfs);
+        let has_changed = current != topology;
+        // Without any GPU, a new probe would report a missing driver instead.
+        let is_empty = has_changed && current.gpus(sysfs).is_empty();
+        are_all_lost.store(is_empty, Ordering::SeqCst);
+        if has_changed && !is_empty {
+            return emit(&ProbeMessage::Outdated);
+        }
     }
 }
 

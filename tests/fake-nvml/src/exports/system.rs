@@ -12,6 +12,12 @@ use crate::playback;
 
 /// CUDA 12.8, in NVML's encoding.
 const CUDA_VERSION: c_int = 12_080;
+const CUDA_ERROR_UNKNOWN: c_int = 999;
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn cuInit(_flags: c_uint) -> c_int {
+    playback::begin_call("cuInit").map_or(CUDA_ERROR_UNKNOWN, |active| active.scenario.cuda_error)
+}
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlInit_v2() -> c::nvmlReturn_t {
