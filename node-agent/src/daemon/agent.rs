@@ -32,7 +32,7 @@ use crate::config::{DaemonConfig, DiskConfig, HealthTestConfig, HooksConfig, Run
 use crate::daemon::batch_pool::BatchPool;
 use crate::daemon::event::{AgentEvent, EventSender};
 use crate::daemon::event_loop::SteadyClock;
-use crate::daemon::host::{MachineState, hook_access_env};
+use crate::daemon::host::{IsolationSupport, MachineState, hook_access_env};
 use crate::daemon::session::MasterSession;
 use crate::daemon::standby::StandbyProcesses;
 use crate::exec_setup::ExecSetup;
@@ -85,7 +85,7 @@ pub(crate) struct Agent {
     /// `Ok` if jobs should see only their own GPUs; otherwise the reason why not.
     should_hide_gpus: Result<(), &'static str>,
     /// The mechanism that hides other jobs' GPUs, if any.
-    gpu_hiding: Option<devices::GpuHiding>,
+    pub(super) gpu_hiding: Option<devices::GpuHiding>,
     /// Callers that want to run a step in a task which is still starting. Each waits for the PID of its first process.
     pub(super) start_waiters: Vec<(TaskKey, oneshot::Sender<Option<u32>>)>,
     /// Accounts received from masters, by user. Needed because a prolog runs before its tasks are prepared.
@@ -328,10 +328,6 @@ impl Agent {
             Ok(()) => devices::try_private_dev(),
             Err(reason) => Err(reason),
         };
-        self.gpu_hiding = hiding.ok();
-        if self.preparer.accounts.is_per_user() {
-            devices::describe_hiding(&mut isolation, hiding);
-        }
 
         self.can_start_steps = can_start_steps;
         let layout = self.layout.clone();
@@ -340,13 +336,16 @@ impl Agent {
         let mem_bytes = self.tasks_mem_bytes;
         crate::blocking::spawn(move || crate::keeper::confinement::limit_scope(&scope, mem_bytes));
 
-        tracing::info!(%isolation, "task isolation");
         self.sampler.set_cgroup(&cgroup);
         self.standbys.cgroup.clone_from(&cgroup);
         if let Some(gpus) = &mut self.gpus {
             gpus.set_parent_cgroup(cgroup);
         }
-        self.push_input(AgentInput::Isolation(isolation));
+        self.machine.isolation = Some(IsolationSupport {
+            keeper: isolation,
+            hiding,
+        });
+        self.report_isolation();
     }
 
     pub(crate) fn run_hook(&self, run: HookRun) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_agent_core::AgentInput;
 use berth_proto::env_vars::{NODE_MASTERS, NODE_TLS_DIR};
-use berth_types::TopologyLayer;
+use berth_types::{TaskIsolation, TopologyLayer};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
@@ -18,6 +18,7 @@ use crate::gpu::driver_check::{CheckRequest, DriverChecker};
 use crate::gpu::inventory::InventoryOutcome;
 use crate::gpu::supervisor::{self as probes, ProbeUpdate};
 use crate::health::{disk_space, hooks};
+use crate::launch::devices::{self, GpuHiding};
 use crate::layout::DataLayout;
 use crate::shutdown;
 
@@ -29,10 +30,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SLURM_CONF: &str = "SLURM_CONF";
 const DEFAULT_SLURM_CONF: &str = "/etc/slurm/slurm.conf";
 
+/// How this machine can isolate tasks, whatever its GPUs are.
+#[derive(Debug)]
+pub(super) struct IsolationSupport {
+    pub(super) keeper: TaskIsolation,
+    pub(super) hiding: Result<GpuHiding, &'static str>,
+}
+
 #[derive(Debug)]
 pub(super) struct MachineState {
     /// Unique per machine, boot and data directory.
     pub(super) id: u64,
+    /// `None` until the keeper has reported.
+    pub(super) isolation: Option<IsolationSupport>,
+    lacks_device_files: bool,
     driver_checker: Option<DriverChecker>,
     /// Whether the `nvlink` label came from the driver, and so tracks its changes.
     has_labelled_domain: bool,
@@ -49,6 +60,8 @@ impl MachineState {
             id: hash
                 .first_chunk()
                 .map_or(0, |bytes| u64::from_le_bytes(*bytes)),
+            isolation: None,
+            lacks_device_files: false,
             driver_checker: None,
             has_labelled_domain: false,
             driver_checked_at: Instant::now(),
@@ -187,8 +200,30 @@ impl Agent {
         };
         let after_pinning = gpus.set_pinned(self.core.pinned_gpu_count());
         let after_update = gpus.on_update(update);
+        if self.machine.lacks_device_files != gpus.lacks_device_files() {
+            self.machine.lacks_device_files = gpus.lacks_device_files();
+            self.report_isolation();
+        }
         self.on_gpu_outcome(after_pinning);
         self.on_gpu_outcome(after_update);
+    }
+
+    /// Decides whether other jobs' GPUs are hidden, and tells the core how tasks are isolated.
+    pub(super) fn report_isolation(&mut self) {
+        let Some(support) = &self.machine.isolation else {
+            return;
+        };
+        let mut isolation = support.keeper.clone();
+        let hiding = match support.hiding {
+            Ok(_) if self.machine.lacks_device_files => Err("the driver names no device files"),
+            hiding => hiding,
+        };
+        self.gpu_hiding = hiding.ok();
+        if self.preparer.accounts.is_per_user() {
+            devices::describe_hiding(&mut isolation, hiding);
+        }
+        tracing::info!(%isolation, "task isolation");
+        self.push_input(AgentInput::Isolation(isolation));
     }
 
     /// Labels the node with the driver's NVLink domain, unless the operator named one. Returns whether it changed.

@@ -333,6 +333,16 @@ impl GpuInventory {
         self.advertised.iter().map(ordinal).collect()
     }
 
+    /// Whether the driver names no device file for any of its GPUs, as under WSL.
+    pub(crate) fn lacks_device_files(&self) -> bool {
+        let mut identities = self
+            .slots
+            .iter()
+            .filter_map(|gpu| gpu.identity.as_ref())
+            .peekable();
+        identities.peek().is_some() && identities.all(|gpu| gpu.device_files().is_none())
+    }
+
     pub(crate) fn is_amd(&self) -> bool {
         let mut identities = self.slots.iter().filter_map(|gpu| gpu.identity.as_ref());
         identities.any(|identity| identity.rocm_index.is_some())

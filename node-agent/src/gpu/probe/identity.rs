@@ -53,7 +53,9 @@ pub(super) fn identify(
         name: caller
             .call("nvmlDeviceGetName", || device.name())?
             .unwrap_or_default(),
-        minor: caller.call("nvmlDeviceGetMinorNumber", || device.minor_number())?,
+        minor: caller
+            .call("nvmlDeviceGetMinorNumber", || device.minor_number())?
+            .or_else(|| minor_from_procfs(pci_bus_id.as_deref()?)),
         mem_bytes,
         numa: host_numa_node(caller, &device, pci_bus_id.as_deref())?,
         pci_bus_id,
@@ -82,6 +84,16 @@ pub(super) fn identify(
         ..GpuIdentity::default()
     };
     Ok((device, identity))
+}
+
+/// Asks the kernel module, so that one failed call does not cost a GPU its isolation.
+fn minor_from_procfs(bus_id: &str) -> Option<u32> {
+    let path = format!("/proc/driver/nvidia/gpus/{bus_id}/information");
+    let text = std::fs::read_to_string(path).ok()?;
+    let minor = text
+        .lines()
+        .find_map(|line| line.strip_prefix("Device Minor:"))?;
+    minor.trim().parse().ok()
 }
 
 /// The host's NUMA node. (`nvmlDeviceGetNumaNodeId` is the node of the GPU's own memory, on machines where it has one.)

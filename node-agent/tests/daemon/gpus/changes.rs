@@ -133,3 +133,36 @@ async fn amd_cards_are_followed_as_they_appear_and_are_partitioned() {
     let models = Vec::from_iter(spec.gpus.iter().map(|gpu| gpu.model.as_str()));
     assert_eq!(models, ["mi300x-1of2", "mi300x", "mi300x-1of2"]);
 }
+
+mod namespaces {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn gpu_without_minor_number_runs_tasks_under_accounts() {
+        let master = FakeMaster::start().await;
+        let mut scenario = NvmlScenario::healthy(1);
+        scenario.gpu[0].unsupported = vec!["nvmlDeviceGetMinorNumber".into()];
+        let mut machine = GpuNode::start(&master, &scenario);
+        wait_for_gpus(&master, 1).await;
+        machine.node.stop_agent();
+        let file = machine.node.dir.path().join("agent.toml");
+        let config = std::fs::read_to_string(&file).unwrap();
+        let config = config.replace("accounts = 'agent'", "accounts = 'submitter'");
+        std::fs::write(file, config + "[account_rules]\nallow = ['root']\n").unwrap();
+        machine.node.start_agent();
+
+        let note = "devices not enforced: the driver names no device files";
+        master
+            .wait_for_event(note, |event| match event {
+                TaskEvent::Host(host) if host.isolation.note.contains(note) => Some(()),
+                _ => None,
+            })
+            .await;
+        let task = LaunchTask {
+            user: "root".into(),
+            ..on_gpu(key(1, 1, 0), 0, "true")
+        };
+        master.launch([task]).await;
+        assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 0);
+    }
+}
