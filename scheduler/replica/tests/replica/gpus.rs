@@ -153,3 +153,17 @@ fn job_leaves_gpu_within_a_second_of_fatal_xid() {
     cluster.run(500);
     assert_ne!(launched_on(&mut cluster), gpu);
 }
+
+#[test]
+fn uncorrected_error_in_first_reading_takes_gpu_out_of_service() {
+    let mut cluster = ReplicaCluster::new(1);
+    cluster.add_node(1);
+    let damaged = GpuDigest {
+        ecc_uncorrected: Some(1),
+        ..healthy_digest(1)
+    };
+    report_digests(&mut cluster, 1, vec![healthy_digest(0), damaged]);
+    let health = node_view(&mut cluster, "n1").health;
+    let stages = Vec::from_iter(health.iter().map(|entry| (entry.gpu, entry.stage)));
+    assert_eq!(stages, [(Some(1), HealthStage::Leaving)]);
+}

@@ -50,6 +50,11 @@ impl<'a> GpuContext<'a> {
         self.record.is_none_or(|record| !record.is_blocked(gpu))
     }
 
+    pub(super) fn was_tested(&self, gpu: u16) -> bool {
+        let record = self.record.and_then(|record| record.gpus.get(&gpu));
+        record.is_some_and(|record| record.tests > 0)
+    }
+
     /// Counts the last day's non-application XIDs, since the GPU was last taken out of service.
     pub(super) fn recent_xids(&self, gpu: u16, now_ms: u64) -> usize {
         let Some(record) = self.record.and_then(|record| record.gpus.get(&gpu)) else {

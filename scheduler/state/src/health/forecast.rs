@@ -59,10 +59,9 @@ impl GpuTrends {
         }
     }
 
-    /// Forgets the GPUs from index `gpu_count` on.
-    pub(super) fn trim(&mut self, gpu_count: usize) {
-        self.newest.retain(|gpu, _| usize::from(*gpu) < gpu_count);
-        self.gpus.retain(|gpu, _| usize::from(*gpu) < gpu_count);
+    pub(super) fn retain(&mut self, keep: impl Fn(u16) -> bool) {
+        self.newest.retain(|gpu, _| keep(*gpu));
+        self.gpus.retain(|gpu, _| keep(*gpu));
     }
 
     /// The newest readings, by GPU.

@@ -53,8 +53,10 @@ type DescribedSymptom = (HealthSymptom, String);
 /// The health points that one report of a symptom adds. Hardware is taken out of service at `OUT_OF_SERVICE_POINTS`.
 fn points(symptom: HealthSymptom) -> u32 {
     match symptom {
-        HealthSymptom::RowsFailed | HealthSymptom::DrainAdvised => OUT_OF_SERVICE_POINTS,
-        HealthSymptom::UncorrectedErrors | HealthSymptom::NvlinkDown => 500,
+        HealthSymptom::RowsFailed
+        | HealthSymptom::DrainAdvised
+        | HealthSymptom::UncorrectedErrors => OUT_OF_SERVICE_POINTS,
+        HealthSymptom::NvlinkDown => 500,
         HealthSymptom::RowsPending | HealthSymptom::PcieWidth => 300,
         HealthSymptom::Hot | HealthSymptom::SlowToAnswer => 100,
         // High error rates, and hardware slowdown.
@@ -72,6 +74,10 @@ pub struct HealthMonitor {
 /// The recent signs of trouble of one GPU.
 #[derive(Clone, Debug, Default)]
 struct SignHistory {
+    /// The device that has this index.
+    uuid: String,
+    /// The count of uncorrected memory errors that has been dealt with.
+    uncorrected: Option<u64>,
     /// The number of consecutive readings that have shown each sign.
     streaks: BTreeMap<HealthSymptom, u32>,
     reported_ms: BTreeMap<HealthSymptom, u64>,
@@ -90,7 +96,7 @@ impl HealthMonitor {
     /// Forgets the GPUs from index `gpu_count` on, which the node no longer has.
     pub fn trim(&mut self, gpu_count: usize) {
         self.gpus.retain(|gpu, _| usize::from(*gpu) < gpu_count);
-        self.trends.trim(gpu_count);
+        self.trends.retain(|gpu| usize::from(gpu) < gpu_count);
     }
 
     /// Adds readings of the node's GPUs, and returns new findings.
@@ -102,6 +108,18 @@ impl HealthMonitor {
         let mut findings = Vec::new();
         for digest in digests {
             let history = self.gpus.entry(digest.gpu).or_default();
+            if let Some(info) = context.gpus.get(usize::from(digest.gpu))
+                && info.uuid != history.uuid
+            {
+                *history = SignHistory {
+                    uuid: info.uuid.clone(),
+                    ..SignHistory::default()
+                };
+                self.trends.retain(|gpu| gpu != digest.gpu);
+            }
+            if let Some(evidence) = history.uncorrected_errors(digest, context) {
+                findings.push(finding(digest.gpu, evidence));
+            }
             if let Some(evidence) = history.outage_change(digest, context) {
                 findings.push(finding(digest.gpu, evidence));
             }
@@ -152,11 +170,6 @@ fn counter_signs(last: &GpuDigest, reading: &GpuDigest) -> Vec<DescribedSymptom>
     let per_second = |value, before| increase(value, before) / elapsed_s;
 
     let mut signs = Vec::new();
-    let uncorrected = increase(reading.ecc_uncorrected, last.ecc_uncorrected);
-    if uncorrected > 0 {
-        let text = format!("{uncorrected} more memory errors that were not corrected");
-        signs.push((HealthSymptom::UncorrectedErrors, text));
-    }
     let corrected = per_second(reading.ecc_corrected, last.ecc_corrected);
     if corrected >= CORRECTED_ERRORS_PER_S {
         let text = format!("{corrected} memory errors corrected a second");
@@ -176,6 +189,35 @@ fn counter_signs(last: &GpuDigest, reading: &GpuDigest) -> Vec<DescribedSymptom>
 }
 
 impl SignHistory {
+    /// Reports uncorrected memory errors for which the GPU has not been out of service yet.
+    fn uncorrected_errors(
+        &mut self,
+        reading: &GpuDigest,
+        context: &GpuContext<'_>,
+    ) -> Option<HealthEvidence> {
+        let count = reading.ecc_uncorrected?;
+        // An occupied GPU returns without a test, so its errors count once it is back.
+        if context.outage(reading.gpu) == Some(GpuOutage::Occupied) {
+            return None;
+        }
+        let new_errors = match self.uncorrected.replace(count) {
+            // A lower count has started again from 0.
+            Some(before) => count.checked_sub(before).unwrap_or(count),
+            // Otherwise every new leader would take the GPU out again for the same errors.
+            None if context.was_tested(reading.gpu) => 0,
+            None => count,
+        };
+        if new_errors == 0 || !context.is_usable(reading.gpu) {
+            return None;
+        }
+        let sign = HealthSymptom::UncorrectedErrors;
+        Some(HealthEvidence::Sign {
+            sign,
+            points: points(sign),
+            text: format!("{new_errors} more memory errors that were not corrected"),
+        })
+    }
+
     /// Reports the beginning or the end of an outage, if the reading differs from the GPU's record.
     fn outage_change(
         &mut self,
@@ -281,5 +323,38 @@ impl SignHistory {
         }
         signs.retain(|(sign, _)| self.streaks[sign] >= MIN_STREAK);
         signs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::NodeHealth;
+
+    #[test]
+    fn uncorrected_errors_count_once() {
+        for (tests, counts, expected) in [
+            (0, [0, 1, 1], [0, 1, 0]),
+            (0, [40, 40, 41], [1, 0, 1]),
+            // A new leader finds a GPU that has passed a test. Then its driver is reloaded.
+            (1, [40, 40, 2], [0, 0, 1]),
+            (1, [40, 0, 0], [0, 0, 0]),
+        ] {
+            let mut health = NodeHealth::default();
+            health.record_mut(Some(0)).tests = tests;
+            let context = GpuContext {
+                record: Some(&health),
+                ..GpuContext::default()
+            };
+            let mut monitor = HealthMonitor::default();
+            let findings = counts.map(|count| {
+                let digest = GpuDigest {
+                    ecc_uncorrected: Some(count),
+                    ..GpuDigest::default()
+                };
+                monitor.observe(&[digest], &context).len()
+            });
+            assert_eq!(findings, expected, "{counts:?}");
+        }
     }
 }
