@@ -18,7 +18,6 @@ use berth_types::units::pluralise;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use crate::exec_setup::ExecSetup;
 use crate::impersonate::read_regular;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::DataLayout;
@@ -100,18 +99,12 @@ pub(crate) fn spawn_request(
             AttachError::new(PipeError::Node, text)
         })?;
 
-    // Switching accounts and pinning CPUs must happen before the exec.
-    let needs_setup = manifest.account().is_some() || !manifest.exec_setup.cpus.is_empty();
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
         args: host_args(&socket, terminal_idle),
         env,
-        exec_setup: needs_setup.then(|| ExecSetup {
-            work_dir: work_dir.clone(),
-            output: Some(["/dev/null"; 2].map(String::from)),
-            ..manifest.exec_setup.clone()
-        }),
+        exec_setup: manifest.exec_setup.for_step(&work_dir),
         work_dir,
         // The keeper ignores these three for a step.
         task_dir: String::new(),

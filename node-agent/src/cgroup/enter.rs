@@ -1,9 +1,10 @@
-//! Pre-exec hooks that confine a child before its program runs: entering a cgroup, and dying with the parent.
+//! Pre-exec hooks that confine a child before its program runs: its cgroup, its OOM score, and dying with the parent.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -42,5 +43,23 @@ pub fn enter_before_exec(command: &mut Command, procs: File) {
     // allocates nothing, takes no lock, and its error is a bare number.
     unsafe {
         command.pre_exec(enter);
+    }
+}
+
+/// Makes the child and all that it starts the OOM killer's first choice. If root does this, the user cannot undo it.
+#[allow(unsafe_code)]
+pub fn prefer_for_oom_kill(command: &mut Command) {
+    let raise_score = || {
+        let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+        // Some containers forbid this. The task should still run.
+        if let Ok(file) = open(c"/proc/self/oom_score_adj", flags, Mode::empty()) {
+            let _ = rustix::io::write(&file, b"1000");
+        }
+        Ok(())
+    };
+    // SAFETY: the closure runs between fork and exec. It opens, writes and closes one file, allocates nothing and takes
+    // no lock.
+    unsafe {
+        command.pre_exec(raise_score);
     }
 }

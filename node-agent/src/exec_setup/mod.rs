@@ -67,6 +67,15 @@ impl ExecSetup {
         }
     }
 
+    /// The setup of a step in this task; `None` if the task has none either.
+    pub(crate) fn for_step(&self, work_dir: &str) -> Option<Self> {
+        (*self != Self::default()).then(|| Self {
+            work_dir: work_dir.to_owned(),
+            output: Some(["/dev/null"; 2].map(String::from)),
+            ..self.clone()
+        })
+    }
+
     /// A setup that only creates a private `/dev`, for trial runs.
     pub(crate) fn with_private_dev() -> Self {
         Self {

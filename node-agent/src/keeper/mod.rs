@@ -23,6 +23,7 @@ mod lingering;
 pub mod orphans;
 pub mod protocol;
 mod requests;
+mod sandbox;
 pub mod server;
 pub mod spawn;
 mod staged_stop;

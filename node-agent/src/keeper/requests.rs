@@ -14,6 +14,7 @@ use crate::keeper::protocol::{
     self, ExitRecord, KeeperTaskStatus, MAX_REASON_BYTES, OLDEST_VERSION, PROTOCOL_VERSION, Reply,
     Request, SpawnRequest,
 };
+use crate::keeper::sandbox::TaskSandbox;
 use crate::keeper::server::{Keeper, KeeperTask, KeeperTaskPhase, PollSource, RunningTask};
 use crate::keeper::spawn;
 use crate::task::usage;
@@ -164,19 +165,13 @@ impl Keeper {
         }
 
         let at_ms = wall_ms();
+        let mut sandbox = TaskSandbox::new(&request, limits);
         let started = match self.confinement.create_cgroup(&request, &limits) {
-            Ok(cgroup_procs) => {
-                let lacks_memory_limit = cgroup_procs.is_some() && limits.mem_bytes == 0;
-                let started = spawn::spawn(&request, &self.dev_null, cgroup_procs, at_ms);
-                if lacks_memory_limit && let Ok(pid) = started {
-                    spawn::prefer_for_oom_kill(pid);
-                }
-                started
-            }
+            Ok(procs) => spawn::spawn(&mut sandbox, &request, &self.dev_null, procs, at_ms),
             Err(reason) => Err(node_fault(&reason)),
         };
         match started {
-            Ok(pid) => self.on_started(request, pid, at_ms, limits),
+            Ok(pid) => self.on_started(request, pid, at_ms, sandbox),
             Err(exit) => {
                 self.confinement.release(key);
                 self.record_exit(key, request.memo, exit);
@@ -184,7 +179,7 @@ impl Keeper {
         }
     }
 
-    fn on_started(&mut self, request: SpawnRequest, pid: u32, since_ms: u64, limits: CgroupLimits) {
+    fn on_started(&mut self, request: SpawnRequest, pid: u32, since_ms: u64, sandbox: TaskSandbox) {
         let key = request.key;
         let boot_ms = boot_ms();
         let (token, pidfd) = match self.watch_process(pid, PollSource::Task(key)) {
@@ -220,7 +215,7 @@ impl Keeper {
             lease_expired: false,
             stop_requested: false,
             step_usage: Default::default(),
-            limits,
+            sandbox,
         };
         let task = KeeperTask {
             memo: request.memo,
@@ -245,7 +240,7 @@ impl Keeper {
         let token = running.token;
         let memo = memo.clone();
         let lease_expired = running.lease_expired;
-        let limits = running.limits;
+        let limits = running.sandbox.limits;
         let step_usage = running.step_usage.merged(self.live_step_usage(key));
         if running.stop_requested && self.linger(key) {
             return;

@@ -16,7 +16,6 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{PidfdFlags, Resource, Rlimit, getrlimit, pidfd_open, setrlimit};
 use thiserror::Error;
 
-use crate::cgroup::CgroupLimits;
 use crate::clock::{boot_ms, wall_ms};
 use crate::keeper::confinement::{CgroupMode, TaskConfinement};
 use crate::keeper::connection::ClientConnection;
@@ -26,6 +25,7 @@ use crate::keeper::lingering::LingeringTasks;
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply};
 use crate::keeper::requests::to_pid;
+use crate::keeper::sandbox::TaskSandbox;
 use crate::layout::DataLayout;
 
 /// Events per `epoll_wait`.
@@ -129,7 +129,7 @@ pub(crate) struct RunningTask {
     pub(crate) lease_expired: bool,
     /// Whether the task got SIGTERM but no SIGKILL, so that all its processes are in the grace period.
     pub(crate) stop_requested: bool,
-    pub(crate) limits: CgroupLimits,
+    pub(crate) sandbox: TaskSandbox,
     /// Resource usage of the task's finished steps.
     pub(crate) step_usage: berth_types::HostUsage,
 }

@@ -5,24 +5,25 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus};
+use std::process::{ExitStatus, Stdio};
 
 use rustix::io::Errno;
 
 use crate::cgroup::enter;
-use crate::exec_setup::script::TASK_PID;
 use crate::impersonate::as_account;
 use crate::keeper::protocol::{ExitRecord, NO_EXIT_CODE, SpawnRequest};
+use crate::keeper::sandbox::{ProcessFiles, TaskSandbox};
 use crate::launch::program::{NOT_EXECUTABLE, NOT_FOUND};
 use crate::launch::shebang;
 
 /// A shell reports death by signal `n` as this plus `n`.
 const SIGNAL_CODE_BASE: i32 = 128;
 
-/// Starts a task in its own process group. Returns its PID, or an exit record if it could not start.
-pub fn spawn(
+/// Starts a task's first process. Returns its PID, or an exit record if it could not start.
+pub(super) fn spawn(
+    sandbox: &mut TaskSandbox,
     request: &SpawnRequest,
     dev_null: &File,
     cgroup_procs: Option<File>,
@@ -41,7 +42,12 @@ pub fn spawn(
         as_account(account, || spawn_failure(request, &error, now_ms))
             .unwrap_or_else(|_| node_fault(error.to_string()))
     };
-    let mut command = build_command(request, cgroup_procs, request.fence).map_err(failed)?;
+    let mut files = ProcessFiles {
+        cgroup_procs,
+        stdin,
+        stdout: Stdio::inherit(),
+        stderr: Stdio::inherit(),
+    };
     // A pre-exec setup would open the output files itself.
     if request.exec_setup.is_none() {
         let dir = Path::new(&request.task_dir);
@@ -52,53 +58,10 @@ pub fn spawn(
             let file = open().or_else(|_| std::fs::create_dir_all(dir).and_then(|()| open()));
             file.map_err(|e| node_fault(format!("cannot write {}: {e}", path.display())))
         };
-        command
-            .stdout(open_log("stdout.log")?)
-            .stderr(open_log("stderr.log")?);
+        files.stdout = open_log("stdout.log")?.into();
+        files.stderr = open_log("stderr.log")?.into();
     }
-    let child = command.stdin(stdin).process_group(0).spawn();
-    child.map(|child| child.id()).map_err(failed)
-}
-
-/// Makes a task without a memory limit the OOM killer's first choice, as Kubernetes does for best-effort pods.
-/// Otherwise, when all tasks together run out of memory, the kernel kills the largest process even if it is within its
-/// limit.
-pub(super) fn prefer_for_oom_kill(pid: u32) {
-    // The process may already have exited.
-    let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
-}
-
-/// Builds the command for a task or a step. The process joins the cgroup whose `cgroup.procs` file is given. With
-/// `fence`, it dies with the keeper.
-pub(super) fn build_command(
-    request: &SpawnRequest,
-    cgroup_procs: Option<File>,
-    fence: bool,
-) -> Result<Command, Error> {
-    let mut command = Command::new(&request.program);
-    if let Some((name, args)) = request.args.split_first() {
-        command.arg0(name).args(args);
-    }
-    command
-        .env_clear()
-        .envs(request.env.iter().map(|(k, v)| (k, v)));
-    if let Some(cgroup_procs) = cgroup_procs {
-        enter::enter_before_exec(&mut command, cgroup_procs);
-    }
-    if fence {
-        enter::kill_on_parent_exit(&mut command);
-    }
-    match &request.exec_setup {
-        Some(setup) => setup.apply(&mut command)?,
-        None => {
-            command.current_dir(&request.work_dir);
-        }
-    }
-    // As under Slurm, a batch script finds its own PID in its environment.
-    if Path::new(&request.program).ends_with(berth_types::slurm_job::SCRIPT_FILE) {
-        berth_host::exec_with_pid(&mut command, &request.program, TASK_PID)?;
-    }
-    Ok(command)
+    sandbox.start(request, files).map_err(failed)
 }
 
 fn spawn_failure(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord {

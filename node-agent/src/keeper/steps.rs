@@ -1,17 +1,16 @@
-//! Steps: extra programs in a running task. They share its process group and cgroup, so whatever kills the task kills
+//! Steps: extra programs in a running task. They share its sandbox, so whatever kills the task kills
 //! them too, and a stopping task lasts until they finish.
 
 use std::error::Error;
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use berth_host::process_tree::ProcessTree;
 use berth_types::{HostUsage, TaskKey};
 
 use crate::keeper::protocol::SpawnRequest;
 use crate::keeper::requests::to_pid;
+use crate::keeper::sandbox::{ProcessFiles, TaskSandbox};
 use crate::keeper::server::{Keeper, PollSource};
-use crate::keeper::spawn;
 use crate::task::usage;
 
 impl Keeper {
@@ -26,8 +25,8 @@ impl Keeper {
         if running.stop_requested || self.shutdown_kill_at.is_some() {
             return;
         }
-        match self.spawn_step(request, running.pid, task.fence) {
-            Ok(child) => self.track_step(request.key, child.id()),
+        match self.spawn_step(request, running.sandbox) {
+            Ok(pid) => self.track_step(request.key, pid),
             Err(error) => tracing::warn!(reason = error.to_string(), "a step cannot be started"),
         }
     }
@@ -35,16 +34,15 @@ impl Keeper {
     fn spawn_step(
         &self,
         request: &SpawnRequest,
-        process_group: u32,
-        fence: bool,
-    ) -> Result<Child, Box<dyn Error>> {
-        let cgroup_procs = self.confinement.open_procs(request.key)?;
-        let mut command = spawn::build_command(request, cgroup_procs, fence)?;
-        command
-            .stdin(self.dev_null.try_clone()?)
-            .stdout(Stdio::null())
-            .process_group(to_pid(process_group).as_raw_nonzero().get());
-        Ok(command.spawn()?)
+        mut sandbox: TaskSandbox,
+    ) -> Result<u32, Box<dyn Error>> {
+        let files = ProcessFiles {
+            cgroup_procs: self.confinement.open_procs(request.key)?,
+            stdin: self.dev_null.try_clone()?,
+            stdout: Stdio::null(),
+            stderr: Stdio::inherit(),
+        };
+        Ok(sandbox.start(request, files)?)
     }
 
     /// Watches a step's process, so that it is reaped when it exits.

@@ -49,6 +49,9 @@ def become(connection: socket.socket, request: dict[str, Any], files: list[int],
     os.nice(max(0, request["nice"] - os.nice(0)))
     for kind in (getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")):
         resource.setrlimit(kind, resource.prlimit(request["pid"], kind))
+    score, wanted = Path("/proc/self/oom_score_adj"), Path(f"/proc/{request['pid']}/oom_score_adj").read_text()
+    if score.read_text() != wanted:
+        score.write_text(wanted)
     waiter = os.getpid()
     if (pid := os.fork()) != 0:
         for number in files:
