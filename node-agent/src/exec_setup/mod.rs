@@ -76,6 +76,15 @@ impl ExecSetup {
         })
     }
 
+    /// The device files that the cgroup's filter must deny. With a `cover`, a private `/dev` hides them instead.
+    pub(crate) fn denied_devices(&self) -> &[String] {
+        if self.cover.is_empty() {
+            &self.hidden
+        } else {
+            &[]
+        }
+    }
+
     /// A setup that only creates a private `/dev`, for trial runs.
     pub(crate) fn with_private_dev() -> Self {
         Self {

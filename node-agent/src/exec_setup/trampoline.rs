@@ -45,6 +45,13 @@ pub(crate) fn wrap_request(
     let Some(setup) = request.exec_setup else {
         return request;
     };
+    // The device filter belongs to the cgroup, so it remains the keeper's job. Keepers without setups have no filter.
+    let keeper_log = |name: &str| layout.keeper_dir().join(name).display().to_string();
+    let keeper_setup = (!setup.denied_devices().is_empty()).then(|| ExecSetup {
+        hidden: setup.hidden.clone(),
+        output: Some(["stdout.log", "stderr.log"].map(keeper_log)),
+        ..ExecSetup::default()
+    });
     let spec = TrampolineSpec {
         setup,
         program: request.program,
@@ -71,7 +78,7 @@ pub(crate) fn wrap_request(
         work_dir: "/".to_owned(),
         // The keeper opens files in this directory with its own privileges, so it must not be one that a user controls.
         task_dir: layout.keeper_dir().display().to_string(),
-        exec_setup: None,
+        exec_setup: keeper_setup,
         ..request
     }
 }

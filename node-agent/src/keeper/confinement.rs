@@ -213,10 +213,9 @@ impl TaskConfinement {
         request: &SpawnRequest,
         limits: &CgroupLimits,
     ) -> Result<Option<File>, String> {
-        // With a `cover`, a private `/dev` hides the devices instead of the cgroup's filter.
         let denied_devices: &[String] = match &request.exec_setup {
-            Some(setup) if setup.cover.is_empty() => &setup.hidden,
-            _ => &[],
+            Some(setup) => setup.denied_devices(),
+            None => &[],
         };
         match &self.tree {
             Ok(tree) => {

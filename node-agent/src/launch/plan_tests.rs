@@ -277,6 +277,7 @@ fn gpus_outside_the_job_are_hidden() {
         ["/dev/nvidia4", "/dev/nvidia6"]
     );
     assert_eq!(hidden(&[hide_gpus]).len(), 3);
+    assert_eq!(hidden(&[hide_gpus, input]).len(), 3);
 }
 
 #[test]
