@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_core::env::{LocalEnv, accessible_gpus, task_env, visible_gpus};
+use berth_agent_core::env::{LocalEnv, accessible_gpus, task_env};
 use berth_agent_core::{PrepareError, PreparedTask};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::{env_vars, step};
@@ -113,9 +113,7 @@ impl LaunchPlan {
     ) -> Result<Self, PrepareError> {
         let origin = legacy::origin(launch);
         let mut manifest = std::mem::take(&mut resources.manifest);
-        manifest.exec_setup.cpus =
-            node.cores
-                .affinity_for(&visible_gpus(launch), launch.millicpu, &node.gpu_numa);
+        manifest.exec_setup.cpus = node.cores.affinity_for_task(launch, &node.gpu_numa);
         assign_gpus(launch, node, &resources.device_files, &mut manifest)?;
         if let Some(container) = &mut manifest.container {
             container.umask = origin.umask;
