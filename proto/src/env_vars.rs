@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use berth_agent_protocol::LaunchTask;
 use berth_types::{AllocationKind, CheckpointWatch, SubmitContext};
 
+/// On AMD's GPUs, a copy of `CUDA_VISIBLE_DEVICES`. HIP prefers it, and frameworks refuse to start if they differ.
+pub const HIP_DEVICES: &str = "HIP_VISIBLE_DEVICES";
 /// Directory from which the job was submitted. Tasks start there if it exists on the node and is writable.
 pub const SUBMIT_DIR: &str = "BERTH_SUBMIT_DIR";
 /// Set if standard input is passed on to rank 0.

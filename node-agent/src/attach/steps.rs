@@ -11,6 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use berth_proto::env_vars::HIP_DEVICES;
 use berth_proto::step;
 use berth_proto::v1::{self, PipeError};
 use berth_types::TaskKey;
@@ -86,6 +87,9 @@ pub(crate) fn spawn_request(
     if let (Some(count), Some((_, visible))) = (request.gpus, visible) {
         assigned = pick_free_gpus(visible, &claimed, count)?;
         visible.clone_from(&assigned);
+        if let Some((_, devices)) = env.iter_mut().find(|(name, _)| name == HIP_DEVICES) {
+            devices.clone_from(&assigned);
+        }
         env.retain(|(name, _)| name != ASSIGNED_GPUS_VAR);
         env.push((ASSIGNED_GPUS_VAR.to_owned(), assigned.clone()));
     }

@@ -451,6 +451,13 @@ impl Agent {
         let files = |gpu: &GpuSlot| gpu.identity.as_ref()?.device_files();
         // An AMD GPU has exactly one device file: its render node.
         let render_node = |gpu| files(gpu).unwrap_or_default().concat();
+        let position = |gpu: &GpuSlot| {
+            let identity = gpu.identity.as_ref()?;
+            let position = identity
+                .rocm_index
+                .map_or(u32::from(identity.index), u32::from);
+            identity.profile.is_none().then_some(position)
+        };
         LaunchContext {
             layout: self.layout.clone(),
             program: self.program.clone(),
@@ -460,6 +467,7 @@ impl Agent {
             cuda_ordinals: gpus
                 .and_then(GpuInventory::cuda_ordinals)
                 .unwrap_or_default(),
+            gpu_order: slots().map(position).collect(),
             gpu_files: hides_gpus.then(|| slots().map(files).collect()),
             render_nodes: is_amd.then(|| slots().map(render_node).collect()),
             gpu_numa: slots().map(|gpu| gpu.identity.as_ref()?.numa).collect(),

@@ -3,7 +3,7 @@
 //! Planning is pure: it reads no files, clocks or environment variables. Everything that had to be looked up or created
 //! is passed in.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +45,8 @@ pub(crate) struct LaunchContext {
     pub(crate) gpu_uuids: Vec<String>,
     /// CUDA device ordinals by GPU index; empty if they are uncertain.
     pub(crate) cuda_ordinals: Vec<String>,
+    /// Each GPU's position in the order in which CUDA or ROCm counts; `None` for a MIG instance or an unknown GPU.
+    pub(crate) gpu_order: Vec<Option<u32>>,
     /// Device files by GPU index, where known. `None` if the node does not hide other jobs' GPUs.
     pub(crate) gpu_files: Option<Vec<Option<Vec<String>>>>,
     /// Render nodes by GPU index; `None` unless the GPUs are AMD's.
@@ -277,52 +279,29 @@ fn hidden_devices(
     Ok(present.iter().filter(is_foreign).cloned().collect())
 }
 
-/// Each GPU's CUDA ordinal as this task sees it. CUDA numbers only the GPUs that it can open, in PCI bus order.
+/// Each GPU's ordinal as this task sees it; empty if only UUIDs are reliable. CUDA and ROCm number only the GPUs that
+/// they can open, so the state of hidden ones does not matter.
 fn cuda_ordinals(
     launch: &LaunchTask,
     node: &LaunchContext,
+    resources: &PreparedResources,
     manifest: &TaskManifest,
 ) -> Vec<String> {
+    let hides_gpus = node.gpu_files.is_some() && !resources.device_files.is_empty();
     let container = manifest.container.as_ref();
-    if manifest.exec_setup.hidden.is_empty() && container.is_none_or(ContainerSpec::has_all_devices)
-    {
-        node.cuda_ordinals.clone()
-    } else {
-        ordinals_within_job(launch, node)
+    if !hides_gpus && container.is_none_or(ContainerSpec::has_all_devices) {
+        return node.cuda_ordinals.clone();
     }
-}
-
-/// Each GPU's ordinal for a process that can open only its job's GPUs.
-fn ordinals_within_job(launch: &LaunchTask, node: &LaunchContext) -> Vec<String> {
-    let bus_ordinal = |gpu| parse_ordinal(&node.cuda_ordinals, gpu);
-    let accessible: Vec<_> = accessible_gpus(launch)
-        .into_iter()
-        .map(bus_ordinal)
-        .collect();
-    // Counts the accessible GPUs that come earlier on the bus. An unknown position (`None`) sorts first.
-    let ordinal = |gpu| {
-        let earlier = accessible.iter().filter(|other| **other < bus_ordinal(gpu));
+    let position = |gpu: u16| *node.gpu_order.get(usize::from(gpu))?;
+    let accessible = Vec::from_iter(accessible_gpus(launch).into_iter().map(position));
+    if accessible.contains(&None) {
+        return Vec::new();
+    }
+    let ordinal = |own: &Option<u32>| {
+        let earlier = accessible.iter().filter(|other| *other < own);
         earlier.count().to_string()
     };
-    (0u16..)
-        .take(node.cuda_ordinals.len())
-        .map(ordinal)
-        .collect()
-}
-
-fn parse_ordinal(ordinals: &[String], gpu: u16) -> Option<u32> {
-    ordinals.get(usize::from(gpu))?.parse().ok()
-}
-
-/// The value of `ROCR_VISIBLE_DEVICES`: the job's GPUs on this node, in ascending order. Like CUDA, ROCm numbers only
-/// those that it can open.
-fn rocr_devices(launch: &LaunchTask, node: &LaunchContext, manifest: &TaskManifest) -> String {
-    let ordinals = cuda_ordinals(launch, node, manifest);
-    let visible: BTreeSet<_> = accessible_gpus(launch)
-        .into_iter()
-        .filter_map(|gpu| parse_ordinal(&ordinals, gpu))
-        .collect();
-    Vec::from_iter(visible.iter().map(u32::to_string)).join(",")
+    node.gpu_order.iter().map(ordinal).collect()
 }
 
 /// The task's command. With watched checkpoints it is wrapped in the supervisor, and comes with the error message for a
@@ -365,11 +344,7 @@ fn environment(
         resume_step: prepared.resume.as_ref().map(|record| record.step),
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
-        // HIP applies `CUDA_VISIBLE_DEVICES` to the GPUs that `ROCR_VISIBLE_DEVICES` leaves.
-        cuda_ordinals: match node.render_nodes {
-            Some(_) => ordinals_within_job(launch, node),
-            None => cuda_ordinals(launch, node, manifest),
-        },
+        cuda_ordinals: cuda_ordinals(launch, node, resources, manifest),
         work_dir: manifest.exec_setup.work_dir.clone(),
         now_s: resources.now_s,
         uid_gid: resources.uid_gid,
@@ -381,8 +356,10 @@ fn environment(
     env.retain(|name, _| name != env_vars::INPUT && name != env_vars::TERMINAL);
     env_vars::set_public_vars(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
     if node.render_nodes.is_some() {
-        let devices = rocr_devices(launch, node, manifest);
-        env.insert("ROCR_VISIBLE_DEVICES".into(), devices);
+        // Ray and verl refuse ROCm's own variable, which would also renumber the GPUs.
+        env.remove("ROCR_VISIBLE_DEVICES");
+        let devices = env.get("CUDA_VISIBLE_DEVICES").cloned().unwrap_or_default();
+        env.insert(env_vars::HIP_DEVICES.into(), devices);
     }
     // A process forked from a standby cannot enter the mount namespace that bind mounts need.
     if node.standby == Some(Ok(())) && manifest.exec_setup.binds.is_empty() {

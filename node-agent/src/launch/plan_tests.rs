@@ -37,6 +37,7 @@ fn case(changes: &[InputChange]) -> PlanInputs {
             masters: vec!["m1:7600".into()],
             gpu_uuids: vec!["GPU-a".into(), "GPU-b".into()],
             cuda_ordinals: vec!["1".into(), "0".into()],
+            gpu_order: vec![Some(1), Some(0)],
             gpu_files: None,
             render_nodes: None,
             gpu_numa: Vec::new(),
@@ -347,6 +348,39 @@ fn cuda_ordinals_are_relative_to_visible_gpus() {
         let plan = plan(changes).unwrap();
         assert_eq!(plan.manifest.exec_setup.hidden, *hidden);
         assert_eq!(plan.env["CUDA_VISIBLE_DEVICES"], *visible);
+    }
+}
+
+#[test]
+fn lost_or_partitioned_neighbour_does_not_give_isolated_job_uuids() {
+    let neighbour: InputChange = |case| {
+        case.node.cuda_ordinals.clear();
+        case.node.gpu_order = vec![None, Some(1)];
+    };
+    let rows: &[(&[InputChange], &str)] = &[
+        (&[neighbour, second_gpu], "GPU-b"),
+        (&[neighbour, second_gpu, hide_gpus], "0"),
+        (&[neighbour, second_gpu, image], "0"),
+        (&[neighbour, two_ranks, hide_gpus], "GPU-b"),
+    ];
+    for (changes, visible) in rows {
+        assert_eq!(plan(changes).unwrap().env["CUDA_VISIBLE_DEVICES"], *visible);
+    }
+}
+
+#[test]
+fn amd_task_gets_hip_variable_instead_of_rocr() {
+    let amd: InputChange = |case| {
+        case.node.render_nodes = Some(Vec::new());
+        case.launch.gpus = vec![whole_gpu(0)];
+        case.launch.env = Arc::new([("ROCR_VISIBLE_DEVICES".into(), "7".into())].into());
+    };
+    let rows: &[(&[InputChange], &str)] = &[(&[amd], "1"), (&[amd, hide_gpus], "0")];
+    for (changes, visible) in rows {
+        let env = plan(changes).unwrap().env;
+        assert_eq!(env["HIP_VISIBLE_DEVICES"], *visible);
+        assert_eq!(env["CUDA_VISIBLE_DEVICES"], *visible);
+        assert!(!env.contains_key("ROCR_VISIBLE_DEVICES"));
     }
 }
 

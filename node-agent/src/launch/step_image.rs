@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use berth_agent_core::{PrepareError, PreparedTask};
+use berth_proto::env_vars::HIP_DEVICES;
 use berth_proto::v1::StepImage;
 use berth_types::{ContainerImage, TaskKey};
 use sha2::{Digest, Sha256};
@@ -21,10 +22,10 @@ use crate::impersonate::as_account;
 use crate::task::manifest::TaskManifest;
 use crate::task::{directories, mounts};
 
-const GPU_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "BERTH_GPUS"];
+const GPU_VARIABLES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", HIP_DEVICES, "BERTH_GPUS"];
 /// Prefixes of the task's variables that the step inherits. The image's variables take precedence over the caller's, as
 /// under pyxis, Slurm's container plugin.
-const INHERITED_PREFIXES: [&str; 5] = ["BERTH_", "CUDA_", "SLURM_", "HOME", "USER"];
+const INHERITED_PREFIXES: [&str; 6] = ["BERTH_", "CUDA_", HIP_DEVICES, "SLURM_", "HOME", "USER"];
 const NAME_HASH_BYTES: usize = 12;
 
 /// The directories of images that are being fetched.
@@ -170,17 +171,12 @@ impl TaskPreparer {
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
         }));
-        // GPU ordinals differ inside the container, so use UUIDs.
-        let uuid = |ordinal: &str| {
-            let index = visible.split(',').position(|gpu| gpu == ordinal)?;
-            container.gpus.get(index).cloned()
-        };
         for variable in GPU_VARIABLES {
             if container.has_gpus
+                && !container.has_all_devices()
                 && let Some(gpus) = env.get_mut(variable)
             {
-                let uuids: Vec<String> = gpus.split(',').filter_map(uuid).collect();
-                *gpus = uuids.join(",");
+                *gpus = renumber_gpus(gpus, visible);
             }
         }
         env.insert(
@@ -193,5 +189,29 @@ impl TaskPreparer {
             serde_json::to_string(container).unwrap_or_default(),
         );
         env.into_iter().collect()
+    }
+}
+
+/// Renumbers a list of GPUs for a container that has only the `visible` ones. UUIDs stay as they are.
+fn renumber_gpus(gpus: &str, visible: &str) -> String {
+    let renumber = |name: &str| {
+        let Ok(ordinal) = name.parse::<u32>() else {
+            return name.to_owned();
+        };
+        let others = visible.split(',').filter_map(|gpu| gpu.parse::<u32>().ok());
+        others.filter(|other| *other < ordinal).count().to_string()
+    };
+    Vec::from_iter(gpus.split(',').map(renumber)).join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gpus_count_from_zero_in_a_steps_container() {
+        assert_eq!(renumber_gpus("10,4", "10,4,7"), "2,0");
+        assert_eq!(renumber_gpus("MIG-b", "MIG-a,MIG-b"), "MIG-b");
+        assert_eq!(renumber_gpus("", "4"), "");
     }
 }

@@ -1,5 +1,6 @@
 //! Builds a task's environment from the variables that `srun` sends and those that only its node knows.
 
+use berth_proto::env_vars::HIP_DEVICES;
 use berth_proto::v1::{PlannedTask, TaskPlan};
 use berth_slurm::environment::EnvMap;
 
@@ -67,6 +68,10 @@ fn set_gpu_variables(env: &mut EnvMap, node_env: &EnvMap, task: &PlannedTask) {
         env.insert("SLURM_STEP_GPUS".to_owned(), step_gpus.join(","));
     }
     env.extend(GPU_VARIABLES.map(|name| (name.to_owned(), task_gpus.clone())));
+    if node_env.contains_key(HIP_DEVICES) {
+        env.remove("ROCR_VISIBLE_DEVICES");
+        env.insert(HIP_DEVICES.to_owned(), task_gpus);
+    }
 }
 
 /// Applies the `export A=1` and `unset A` lines of a task prolog. Returns the text of its `print` lines.
@@ -87,4 +92,27 @@ pub(super) fn apply_prolog_output(output: &str, env: &mut EnvMap) -> String {
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hip_variable_is_narrowed_with_cudas() {
+        let names = ["CUDA_VISIBLE_DEVICES", HIP_DEVICES];
+        let node_env = EnvMap::from(names.map(|name| (name.to_owned(), "4,5".to_owned())));
+        let plan = TaskPlan {
+            env: node_env.clone(),
+            ..TaskPlan::default()
+        };
+        let task = PlannedTask {
+            gpus: vec![1],
+            ..PlannedTask::default()
+        };
+        let env = for_task(&node_env, &plan, &task);
+        for name in names {
+            assert_eq!(env[name], "5");
+        }
+    }
 }

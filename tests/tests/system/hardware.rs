@@ -69,7 +69,7 @@ async fn check_node(devices: usize, prepare: impl FnOnce(&mut TestCluster)) -> N
         .unwrap();
 
     let gpu = node.spec.gpus.last().unwrap();
-    let script = r#"test -n "$CUDA_VISIBLE_DEVICES$ROCR_VISIBLE_DEVICES""#;
+    let script = r#"test -n "$CUDA_VISIBLE_DEVICES""#;
     let mut job = spec::shell("looks", script).gpus(1);
     let resources = job.groups[0].resources.as_mut().unwrap();
     resources.gpu_types = vec![gpu.model.clone()];
