@@ -28,6 +28,8 @@ use crate::shared::MasterContext;
 const RENEW: &str = "/berth.v1.Security/Renew";
 /// A method that every role with read access may call.
 const GET_CALLER: &str = "/berth.v1.Views/GetCaller";
+/// The account of the packaged gateway's unit.
+const GATEWAY_ACCOUNT: &str = "berth-gateway";
 
 /// The caller (`None` for a local admin or an unidentified caller), and whether the call is allowed.
 type AuthDecision = (Option<Arc<LeafCert>>, Result<(), ApiError>);
@@ -196,7 +198,7 @@ impl Authorizer {
         self.admins.iter().any(|admin| admin == name)
     }
 
-    /// Maps a local account to a submitter of the same name, or to `None` if it is an admin.
+    /// Maps a local account to a submitter or gateway of the same name, or to `None` if it is an admin.
     async fn local_identity(&self, uid: Option<u32>) -> Result<Option<CertIdentity>, ApiError> {
         let unknown = |message: &str| {
             let hint = "call from an account of the master's host, or with a certificate";
@@ -221,10 +223,12 @@ impl Authorizer {
             );
             return Err(denied("NOT_INVITED", message, hint));
         }
-        Ok(Some(CertIdentity {
-            role: AccessRole::Submitter,
-            name,
-        }))
+        let role = if name == GATEWAY_ACCOUNT {
+            AccessRole::Gateway
+        } else {
+            AccessRole::Submitter
+        };
+        Ok(Some(CertIdentity { role, name }))
     }
 }
 
