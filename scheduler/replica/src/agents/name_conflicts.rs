@@ -48,15 +48,18 @@ impl Leader<'_> {
         } else {
             node.lost || self.now_ms >= last_seen_ms + REBOOT_SILENCE_MS
         };
-        if may_be_same_machine || may_take_over {
+        // A master that has rebooted with its node has not heard from it. Without jobs, a mistake ends nothing.
+        let is_unclaimed = !conflicts.machines.contains_key(&id)
+            && node.spec.address == hello.spec.address
+            && node.jobs.is_empty();
+        if may_be_same_machine || is_unclaimed || may_take_over {
             return None;
         }
 
-        let name = node.name();
+        let name = node.name().to_owned();
         let address = &node.spec.address;
-        let reason = format!(
-            "{NAME_TAKEN}: the machine at {address} is node {name}; set another `name` in agent.toml, or stop that agent and run `berth node remove {name}`"
-        );
+        let taken = format!("{NAME_TAKEN}: the machine at {address} is node {name}");
+        let mut hint = "if that is this machine before a reboot, it is accepted within seconds; otherwise set another `name` in agent.toml".to_owned();
         let first_refused_ms = *conflicts.first_refused_ms.entry(id).or_insert(self.now_ms);
         // Warn only if the first machine still reports. After a fast reboot it does not.
         if last_seen_ms > first_refused_ms {
@@ -64,7 +67,10 @@ impl Leader<'_> {
             let other = &hello.spec.address;
             let text = format!("a second machine, at {other}, has the same name and is refused");
             self.propose_node_warning(id, "namesake", text);
+            hint = format!(
+                "set another `name` in agent.toml, or stop that agent and run `berth node remove {name}`"
+            );
         }
-        Some(reason)
+        Some(format!("{taken}; {hint}"))
     }
 }

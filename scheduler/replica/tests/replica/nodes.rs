@@ -56,6 +56,7 @@ fn duplicate_node_name_is_rejected_while_first_machine_is_in_contact() {
     connect_machine(&mut cluster, 1, MACHINE_A, INCARNATION_A);
     connect_machine(&mut cluster, 2, MACHINE_B, INCARNATION_B);
     assert!(cluster.closed[&2].starts_with(NAME_TAKEN));
+    assert!(!cluster.closed[&2].contains("node remove"));
     assert!(!cluster.closed.contains_key(&1));
     assert_eq!(incarnation(&cluster), INCARNATION_A);
 
@@ -67,6 +68,17 @@ fn duplicate_node_name_is_rejected_while_first_machine_is_in_contact() {
     // After 5 s of silence, another machine is accepted. It may be a replacement, or the first one after a reboot.
     cluster.run(5_000);
     connect_machine(&mut cluster, 4, MACHINE_B, INCARNATION_B);
+    assert_eq!(incarnation(&cluster), INCARNATION_B);
+}
+
+#[test]
+fn machine_that_reboots_with_its_master_is_accepted_at_once() {
+    let mut cluster = ReplicaCluster::new(1);
+    connect_machine(&mut cluster, 1, MACHINE_A, INCARNATION_A);
+    let state = cluster.state().clone();
+    cluster.restart_from(&state, 1);
+    // A machine's id changes with each boot.
+    connect_machine(&mut cluster, 2, MACHINE_B, INCARNATION_B);
     assert_eq!(incarnation(&cluster), INCARNATION_B);
 }
 
