@@ -25,6 +25,7 @@ const NO_USER_NAMESPACES: [(&str, &str); 2] = [
     ("user/max_user_namespaces", "0"),
     ("kernel/unprivileged_userns_clone", "0"),
 ];
+const APPARMOR_RESTRICTION: &str = "proc/sys/kernel/apparmor_restrict_unprivileged_userns";
 
 /// The file system root of the host to check.
 #[derive(Clone, Copy, Debug)]
@@ -172,6 +173,7 @@ impl HostRoot<'_> {
             return Diagnosis::new(check, Failed, finding, format!("raise {name} with sysctl"));
         }
 
+        let name = format!("{runtime:?}").to_lowercase();
         let has_driver = self.exists("dev/nvidiactl");
         let has_cdi = || {
             ["etc/cdi", "run/cdi"]
@@ -187,9 +189,27 @@ impl HostRoot<'_> {
                 "enroot cannot bring the driver into an image",
                 "install libnvidia-container-tools",
             ),
-            _ => return Diagnosis::ok(check, format!("{runtime:?}").to_lowercase()),
+            // Only a warning, since a setuid runtime needs no user namespaces.
+            _ if self.is_restricted_by_apparmor(&name) => {
+                let finding = format!(
+                    "AppArmor restricts user namespaces, and no profile allows them to {name}"
+                );
+                let fix = "give it a profile with the rule `userns,` in /etc/apparmor.d, or set kernel.apparmor_restrict_unprivileged_userns=0 with sysctl";
+                return Diagnosis::new(check, Warning, finding, fix);
+            }
+            _ => return Diagnosis::ok(check, name),
         };
         Diagnosis::new(check, Failed, finding, fix)
+    }
+
+    /// Ubuntu 24.04 allows user namespaces only to programs whose profile says so.
+    fn is_restricted_by_apparmor(self, program: &str) -> bool {
+        let allows = |file: PathBuf| {
+            let profile = std::fs::read_to_string(file).unwrap_or_default();
+            profile.contains(program) && profile.contains("userns")
+        };
+        self.read(APPARMOR_RESTRICTION).trim() == "1"
+            && !entries(&self.0.join("etc/apparmor.d")).any(allows)
     }
 }
 
@@ -297,6 +317,7 @@ mod tests {
                 apptainer,
                 "user namespaces",
             ),
+            (APPARMOR_RESTRICTION, Some("1\n"), apptainer, "AppArmor"),
             ("", None, None, "no runtime"),
             ("", None, Some(RuntimeKind::Podman), "podman"),
             ("", None, Some(RuntimeKind::Enroot), "enroot"),
