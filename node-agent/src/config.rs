@@ -285,6 +285,7 @@ fn read_node(root: &mut ConfigSection<'_>, host: &HostDefaults, tls: bool) -> No
         mem_bytes,
         // Only simulated GPUs are declared in the file. Real ones are discovered later.
         simulated_gpus: !gpus.is_empty(),
+        hides_gpus: false,
         gpus,
         port_first,
         port_count,

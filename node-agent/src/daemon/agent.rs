@@ -531,6 +531,7 @@ fn node_spec(
         offered.or_insert_with(|| scratch.capacity_bytes());
     }
     NodeSpec {
+        hides_gpus: devices::should_hide(config, &preparer.accounts).is_ok(),
         counted: counted.into_iter().collect(),
         gpus: gpus
             .map_or(&config.node.gpus, |gpus| &gpus.advertised)

@@ -77,6 +77,9 @@ pub struct NodeSpec {
     /// Set for a pool's node, by the leader and never by the agent.
     #[serde(default)]
     pub cloud: Option<Arc<CloudFacts>>,
+    /// A task can open only the GPUs that its attempt had on the node when the task started.
+    #[serde(default)]
+    pub hides_gpus: bool,
 }
 
 /// A layer of the network topology. The nodes below one switch of a layer form a domain. Traffic between domains shares

@@ -389,7 +389,8 @@ impl<'a> SchedulingRound<'a> {
         is_lossless: bool,
     ) -> Result<Vec<Rank>, RequestRefused> {
         let min_workers = self.view.state.next_spec(job).min_workers();
-        let kept_ranks = in_place::keep_running_tasks(job, min_workers, &mut placement.tasks);
+        let kept_ranks =
+            in_place::keep_running_tasks(&self.view.state, job, min_workers, &mut placement.tasks);
         let attempt = match &job.attempt {
             Some(attempt) if is_lossless => attempt,
             _ => return Ok(kept_ranks),

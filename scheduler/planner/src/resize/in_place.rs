@@ -1,8 +1,10 @@
 //! In-place resizing. A job that can regroup, or change its workers without a restart, keeps as many of its tasks
 //! running as its new size allows. Lost workers are replaced in the same way.
 
-use berth_state::Job;
-use berth_types::{Rank, TaskPlacement};
+use std::collections::BTreeSet;
+
+use berth_state::{Job, State};
+use berth_types::{NodeId, Rank, TaskPlacement};
 
 use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
@@ -35,6 +37,7 @@ pub(crate) fn renumber_ranks(mut placements: Vec<TaskPlacement>) -> Vec<TaskPlac
 /// Returns the ranks that can keep running under `placements`, and moves them to the front of it. The result is empty
 /// if the job must restart.
 pub(crate) fn keep_running_tasks(
+    state: &State,
     job: &Job,
     min_workers: u32,
     placements: &mut Vec<TaskPlacement>,
@@ -71,9 +74,53 @@ pub(crate) fn keep_running_tasks(
     if !(is_changed && keeps_first_member && has_valid_size && job.can_regroup(grows)) {
         return Vec::new();
     }
+    if !fits_sandboxes(state, job, &kept, &added) {
+        return Vec::new();
+    }
     kept.append(&mut added);
     *placements = renumber_ranks(kept);
     kept_ranks
+}
+
+/// True if the `added` workers can join the `kept` ones despite GPU isolation. A worker can open all GPUs that its
+/// attempt has had on the node before it starts, and no later ones. NCCL fails if a rank cannot open a neighbour's GPU.
+pub(crate) fn fits_sandboxes(
+    state: &State,
+    job: &Job,
+    kept: &[TaskPlacement],
+    added: &[TaskPlacement],
+) -> bool {
+    let has_image = job
+        .spec
+        .setup
+        .as_ref()
+        .is_some_and(|setup| setup.image.is_some());
+    let nodes: BTreeSet<NodeId> = added.iter().map(|task| task.node).collect();
+    nodes
+        .iter()
+        .filter_map(|id| state.nodes.get(id))
+        .all(|node| {
+            let is_isolated = node.spec.hides_gpus || (has_image && !node.spec.simulated_gpus);
+            if !is_isolated {
+                return true;
+            }
+            let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+            let earlier = gpus_on(node.id, tasks.map(|task| &task.placement));
+            let new = gpus_on(node.id, added.iter());
+            if kept.iter().any(|task| task.node == node.id) {
+                new.is_subset(&earlier)
+            } else {
+                // The GPUs of former workers may be another job's by now.
+                earlier.is_subset(&new)
+            }
+        })
+}
+
+fn gpus_on<'a>(node: NodeId, tasks: impl Iterator<Item = &'a TaskPlacement>) -> BTreeSet<u16> {
+    let shares = tasks
+        .filter(|task| task.node == node)
+        .flat_map(|task| &task.gpus);
+    shares.map(|share| share.gpu).collect()
 }
 
 /// Adjusts a policy's slots to use the job's current GPUs rather than others of the same node, unless `is_taken` rules

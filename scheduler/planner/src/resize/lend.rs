@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use berth_state::{Job, allocated_milligpu};
 use berth_types::{AttemptPhase, TaskPlacement};
 
-use super::in_place::{renumber_ranks, supported_size, worker_placements};
+use super::in_place::{fits_sandboxes, renumber_ranks, supported_size, worker_placements};
 use crate::capacity::shape::ShapeId;
 use crate::deadlines::slack::is_near_deadline;
 use crate::estimate::WorkerConfiguration;
-use crate::evict::cost::resize_cost_ms;
+use crate::evict::cost::{resize_cost_ms, restart_cost_ms};
 use crate::guarantees::preemption::can_restart_losslessly;
 use crate::queues::max_sizes_within;
 use crate::round::{SchedulingRound, StartRequest};
@@ -75,7 +75,7 @@ impl<'a> SchedulingRound<'a> {
             if placements.len() > old_size
                 && self.is_faster(job, &placements[..old_size], &placements)
             {
-                self.grow(job, &renumber_ranks(placements));
+                self.grow(job, &renumber_ranks(placements), old_size);
             }
         }
     }
@@ -90,7 +90,21 @@ impl<'a> SchedulingRound<'a> {
         max_workers
     }
 
-    fn grow(&mut self, job: &'a Job, placements: &[TaskPlacement]) {
+    fn grow(&mut self, job: &'a Job, placements: &[TaskPlacement], old_size: usize) {
+        let (kept, added) = placements.split_at(old_size);
+        // Such growth costs a restart, although the job can regroup.
+        if let Some(generation) = job.generation()
+            && !fits_sandboxes(&self.view.state, job, kept, added)
+        {
+            let run_ms = restart_cost_ms(job, self.view).saturating_mul(MIN_RUN_TO_RESIZE_RATIO);
+            let due_ms = generation
+                .since_ms
+                .saturating_add(run_ms.max(RESTART_MIN_RUN_MS));
+            if due_ms > self.view.now_ms {
+                self.request_round_by(due_ms);
+                return;
+            }
+        }
         let reason = "borrows idle GPUs";
         let workers = [u32::try_from(placements.len()).unwrap_or(u32::MAX)];
         let request = StartRequest {
@@ -167,7 +181,7 @@ impl<'a> SchedulingRound<'a> {
     }
 }
 
-/// True if a job may get more workers now. A job that can regroup is never restarted to grow.
+/// True if a job may get more workers now. A job that can regroup must be ready for newcomers.
 fn can_grow(job: &Job) -> bool {
     let (Some(attempt), Some(group)) = (&job.attempt, job.sole_gang()) else {
         return false;

@@ -121,6 +121,48 @@ fn borrowed_gpus_are_reclaimed_as_needed_and_lent_again() {
 }
 
 #[test]
+fn job_restarts_to_gain_gpus_that_its_workers_cannot_open() {
+    // Columns: the GPUs of each node, whether nodes hide GPUs, whether the job grows in place.
+    for (nodes, hides_gpus, is_in_place) in [
+        (&[2][..], true, false),
+        (&[2], false, true),
+        (&[1, 1], true, true),
+    ] {
+        let mut cluster = TestCluster::new();
+        for (name, gpus) in ["n1", "n2"].into_iter().zip(nodes) {
+            let mut node = lab::node(name, *gpus, "a100");
+            node.hides_gpus = hides_gpus;
+            cluster.add_node(node);
+        }
+        let other = cluster.submit(lab::job(1, 1_000)).unwrap();
+        run_round(&mut cluster);
+        cluster.report_running(other);
+        let mut spec = lab::job(1, 1_000);
+        spec.groups[0].max_workers = 2;
+        let job = cluster.submit(spec).unwrap();
+        run_round(&mut cluster);
+        cluster.report_running(job);
+        regroup(&mut cluster, job, RegroupStep::Open { survives: true });
+        cluster.report_exit(other, 0);
+
+        // A restart has to wait for longer than a change in place.
+        cluster.now_ms += 9_000;
+        assert!(is_in_place || cluster.plan_all().bundles.is_empty());
+        cluster.now_ms += 600_000;
+        run_round(&mut cluster);
+        assert_eq!(
+            generation(&cluster, job).joining.len(),
+            usize::from(is_in_place)
+        );
+        cluster.report_checkpoint(job);
+        assert_eq!(
+            cluster.state.jobs[&job].state() == JobState::Running,
+            is_in_place
+        );
+    }
+}
+
+#[test]
 fn only_borrowing_job_returns_gpus_at_checkpoint() {
     for (borrow, state) in [
         (None, JobState::Running),
