@@ -62,6 +62,11 @@ impl DataLayout {
         self.root.join("vacated")
     }
 
+    /// Exists while a GPU is in an exclusive compute mode, so that an agent knows before its first reading.
+    pub(crate) fn exclusive_gpus_marker(&self) -> PathBuf {
+        self.root.join("exclusive-gpus")
+    }
+
     /// Holds the position of the newest directive seen, so that stale leaders are rejected even after a restart.
     pub fn fence_file(&self) -> PathBuf {
         self.root.join("fence")

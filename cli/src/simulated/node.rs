@@ -51,6 +51,7 @@ pub(super) fn spec(number: u32, node_count: u32) -> v1::NodeSpec {
         gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
         simulated_gpus: true,
         hides_gpus: false,
+        exclusive_gpus: false,
         port_first: 20_000,
         port_count: 1_000,
         users: DEMO_USERS.map(str::to_owned).into(),

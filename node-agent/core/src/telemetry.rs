@@ -216,6 +216,9 @@ pub struct GpuReading {
     /// The compute mode prohibits all processes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_prohibited: bool,
+    /// The compute mode allows only one process at a time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_exclusive: bool,
 }
 
 impl GpuReading {

@@ -539,6 +539,7 @@ fn node_spec(
         admission: NodeAdmission {
             users: preparer.accounts.allowed_users().to_vec(),
             capabilities: abilities,
+            exclusive_gpus: gpus.is_some() && preparer.layout.exclusive_gpus_marker().exists(),
             ..config.node.admission.clone()
         },
         ..config.node.clone()

@@ -245,8 +245,9 @@ impl Agent {
     fn on_gpu_outcome(&mut self, outcome: InventoryOutcome) {
         self.inputs.extend(outcome.inputs);
         let label_changed = self.label_nvlink_domain();
+        let mode_changed = self.follow_compute_mode();
         if let Some(gpus) = &self.gpus
-            && (label_changed || outcome.advertised_changed)
+            && (label_changed || mode_changed || outcome.advertised_changed)
         {
             self.node.gpus.clone_from(&gpus.advertised);
             tracing::info!(gpus = self.node.gpus.len(), "GPU inventory");

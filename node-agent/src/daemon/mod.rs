@@ -6,6 +6,7 @@
 pub(crate) mod agent;
 mod batch_pool;
 mod checkpoints;
+mod compute_mode;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;

@@ -102,6 +102,7 @@ impl PackingRequest {
             features: &self.features,
             whole_millicpu: self.whole_millicpu,
             gpus: self.gpus,
+            is_fraction: self.gpus > 0 && self.milligpu_each < MILLI,
             gpu_types: &self.gpu_types,
             gpu_mem_bytes: self.gpu_mem_bytes,
         }

@@ -39,6 +39,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_s3_datasets: spec.admission.capabilities.s3_datasets,
             only_pods: spec.admission.only_pods,
             spot: spec.admission.spot,
+            exclusive_gpus: spec.admission.exclusive_gpus,
             cloud: spec.cloud.as_deref().map(Into::into),
         }
     }
@@ -77,6 +78,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                 untrusted: false,
                 owners: Vec::new(),
                 spot: wire.spot,
+                exclusive_gpus: wire.exclusive_gpus,
                 // The masters fill these in from the status of the node's kubelet.
                 pod_selectors: Vec::new(),
                 capabilities: AgentCapabilities {

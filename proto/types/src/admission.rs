@@ -50,6 +50,9 @@ pub struct NodeAdmission {
     /// The users in a personal node's certificate, who include all of `users`. Only masters set this.
     #[serde(default)]
     pub owners: Vec<String>,
+    /// Some GPU takes only one process at a time, so tasks get only whole GPUs, and never share them.
+    #[serde(default)]
+    pub exclusive_gpus: bool,
 }
 
 /// A job's requirements for node admission. Masters derive them from the job's spec.
@@ -86,6 +89,7 @@ impl NodeAdmission {
             && self.untrusted == other.untrusted
             && self.owners == other.owners
             && self.spot == other.spot
+            && self.exclusive_gpus == other.exclusive_gpus
     }
 
     /// True if the node has owners, and this user is not among them.

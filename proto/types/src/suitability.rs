@@ -25,6 +25,8 @@ pub struct WorkerConstraints<'a> {
     pub needs: &'a AdmissionNeeds,
     /// GPU devices needed on the node.
     pub gpus: u32,
+    /// The worker takes only a part of a GPU.
+    pub is_fraction: bool,
     /// Acceptable GPU models; any if empty.
     pub gpu_types: &'a [String],
     /// Minimum memory of each GPU.
@@ -75,6 +77,14 @@ impl<'a> WorkerConstraints<'a> {
         if let Some(admission) = node.admission()
             && let Some(reason) = admission.rejection_reason(self.needs)
         {
+            return Some(NodeMismatch::Admission(reason));
+        }
+        // How pods share a GPU is up to their device plugin.
+        if self.is_fraction
+            && self.needs.pod_selector == 0
+            && node.admission().is_some_and(|node| node.exclusive_gpus)
+        {
+            let reason = "GPUs in an exclusive compute mode cannot be shared: ask for a whole one";
             return Some(NodeMismatch::Admission(reason));
         }
         for (name, value) in self.labels {
@@ -155,6 +165,7 @@ impl GroupSpec {
             exclude_nodes: &self.exclude_nodes,
             needs: &self.needs,
             gpus: self.resources.devices(),
+            is_fraction: (1..MILLI).contains(&self.resources.milligpu),
             gpu_types: &self.resources.gpu_types,
             gpu_mem_bytes: self.resources.gpu_mem_bytes,
         }
@@ -327,6 +338,17 @@ mod tests {
             assert_eq!(group.constraints().mismatch(&node), expected, "{group:?}");
             // Three GPUs fit one worker, which needs no CPUs or memory.
             let workers = if expected.is_none() { 1 } else { 0 };
+            assert_eq!(group.max_workers_on(&node, 0, 0), workers);
+        }
+    }
+
+    #[test]
+    fn exclusive_gpus_take_no_fractions() {
+        let mut node = node("n1", "");
+        node.admission.exclusive_gpus = true;
+        for (milligpu, workers) in [(0, u64::MAX), (500, 0), (MILLI, 3)] {
+            let mut group = GroupSpec::default();
+            group.resources.milligpu = milligpu;
             assert_eq!(group.max_workers_on(&node, 0, 0), workers);
         }
     }

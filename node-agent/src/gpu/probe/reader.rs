@@ -80,6 +80,7 @@ pub(super) fn read(
 
     let mode = caller.call("nvmlDeviceGetComputeMode", || device.compute_mode())?;
     reading.is_prohibited = mode == Some(ComputeMode::Prohibited);
+    reading.is_exclusive = mode == Some(ComputeMode::ExclusiveProcess);
     if let Some(fabric) = super::fabric::query(caller, device)? {
         reading.fabric_up = Some(fabric.is_up);
         reading.nvlink_domain = fabric.domain;

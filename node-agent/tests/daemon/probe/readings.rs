@@ -97,6 +97,7 @@ fn healthy_reading(reading: &GpuReading) -> GpuReading {
         processes: Some(Vec::new()),
         mig: reading.mig.clone(),
         is_prohibited: false,
+        is_exclusive: false,
     }
 }
 

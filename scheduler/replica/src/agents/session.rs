@@ -147,8 +147,10 @@ fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec
         abilities.object_store = false;
         abilities.s3_datasets = false;
     }
-    if cluster_version < RELEASE_0_5 && spec.hides_gpus {
-        Arc::make_mut(&mut spec).hides_gpus = false;
+    if cluster_version < RELEASE_0_5 && (spec.hides_gpus || spec.admission.exclusive_gpus) {
+        let spec = Arc::make_mut(&mut spec);
+        spec.hides_gpus = false;
+        spec.admission.exclusive_gpus = false;
     }
     if cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
         Arc::make_mut(&mut spec).counted = ResourceCounts::default();

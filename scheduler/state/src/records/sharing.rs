@@ -51,15 +51,16 @@ impl State {
         is_allowed
             && is_host_steady
             && size(guest) == size(host)
-            && attempt.tasks.iter().all(|task| self.runs_alone(task))
+            && attempt.tasks.iter().all(|task| self.can_host_guest(task))
     }
 
-    /// True if a task runs, and nothing else uses or has reserved its GPUs.
-    fn runs_alone(&self, task: &TaskRecord) -> bool {
+    /// True if a task runs, its GPUs take a second process, and nothing else uses or has reserved them.
+    fn can_host_guest(&self, task: &TaskRecord) -> bool {
         let node = self.nodes.get(&task.placement.node);
         let shares = task.placement.gpus.iter();
         let mut gpus = shares.map(|share| node?.gpus.get(usize::from(share.gpu)));
         matches!(task.phase, TaskPhase::Running { .. })
+            && node.is_some_and(|node| !node.spec.admission.exclusive_gpus)
             && gpus.all(|gpu| gpu.is_some_and(|gpu| gpu.milligpu == MILLI && gpu.reserved == 0))
     }
 

@@ -213,7 +213,10 @@ impl<'a> BundleCapacity<'a> {
         let is_mismatch =
             group.layout.is_some() && group.constraints().mismatch(&*node.spec).is_some();
         let is_refused = node.spec.admission.rejection_reason(&group.needs).is_some();
-        if is_excluded || is_mismatch || is_refused {
+        let splits_exclusive_gpu = node.spec.admission.exclusive_gpus
+            && group.needs.pod_selector == 0
+            && placement.gpus.iter().any(|share| share.milligpu < MILLI);
+        if is_excluded || is_mismatch || is_refused || splits_exclusive_gpu {
             return Err(PlanError::WrongNode {
                 job: job.id,
                 node: node.id,
