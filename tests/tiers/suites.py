@@ -56,6 +56,7 @@ SUITES = (
             "deploy/monitoring/",
             "deploy/systemd/",
             "node-agent/src/exec_setup/",
+            "node-agent/src/keeper/",
             "security/accounts/",
             "tests/people/",
             "tests/systemd/",

@@ -115,6 +115,29 @@ mod cgroup_v2 {
     use super::*;
 
     #[test]
+    fn every_way_into_a_job_has_the_same_sandbox() {
+        let files = tempfile::tempdir().unwrap();
+        for krate in ["berth-agent", "berth-scheduler", "berth-cli"] {
+            build_package(krate, files.path());
+        }
+        let scripts = repo_root().join("tests/systemd");
+        let mut copy = Command::new("cp");
+        copy.args(["sandbox.py", "sandbox_program.py"].map(|name| scripts.join(name)));
+        run_ok(
+            copy.arg(berth_fake_nvml::library_path().unwrap())
+                .arg(files.path()),
+        );
+        let mut machine = Command::new(scripts.join("machine"));
+        let output = machine
+            .arg(files.path())
+            .arg(scripts.join("sandbox"))
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success() && text.contains("\nOK\n"), "{text}");
+    }
+
+    #[test]
     fn work_survives_gateway_restarts_and_ten_reboots() {
         let files = tempfile::tempdir().unwrap();
         for krate in ["berth-agent", "berth-scheduler", "berth-cli"] {
