@@ -28,5 +28,8 @@ pub(crate) enum PoolAction {
     Resume {
         /// The pool's name
         pool: String,
+        /// After a restore: take over the instances of the original and of other copies, which must be gone
+        #[arg(long)]
+        adopt: bool,
     },
 }

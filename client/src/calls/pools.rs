@@ -23,11 +23,7 @@ impl Client {
         Ok(self.unary(rpc::NODES_PAUSE_POOL, request).await?.text)
     }
 
-    pub async fn resume_pool(&self, name: &str, user: &str) -> Result<String, Error> {
-        let request = v1::ResumePoolRequest {
-            name: name.to_owned(),
-            user: user.to_owned(),
-        };
+    pub async fn resume_pool(&self, request: v1::ResumePoolRequest) -> Result<String, Error> {
         Ok(self.unary(rpc::NODES_RESUME_POOL, request).await?.text)
     }
 }

@@ -285,6 +285,8 @@ pub enum Request {
     ResumePool {
         name: String,
         user: String,
+        /// No other copy of this cluster uses the pool's instances.
+        adopt: bool,
     },
 }
 

@@ -125,6 +125,7 @@ impl TryFrom<v1::ResumePoolRequest> for Request {
 
     fn try_from(wire: v1::ResumePoolRequest) -> Result<Self, DecodeError> {
         Ok(Request::ResumePool {
+            adopt: wire.adopt,
             name: decode_pool_name(wire.name)?,
             user: wire.user,
         })

@@ -300,7 +300,10 @@ impl Leader<'_> {
                 };
                 self.pool_command(name, pause)
             }
-            Request::ResumePool { name, user } => {
+            Request::ResumePool { name, user, adopt } if *adopt => {
+                self.pool_command(name, PoolUpdate::Adopt { user: user.clone() })
+            }
+            Request::ResumePool { name, user, .. } => {
                 self.pool_command(name, PoolUpdate::Resume { user: user.clone() })
             }
             Request::ApplyConfig { config, .. }

@@ -26,6 +26,7 @@ mod provider;
 mod records;
 mod registration;
 mod requests;
+mod restored;
 mod scale_down;
 mod spending;
 mod terminations;
@@ -140,6 +141,8 @@ struct ManagedPool {
     refusals: BTreeMap<OfferingId, CapacityRefusal>,
     /// Set when the spending limit refuses a launch.
     unaffordable_until_ms: u64,
+    /// This leader has reported that restored instances outlast the spending limit.
+    has_warned_of_restored: bool,
 }
 
 /// The parts of the leader that a pool works with.
@@ -256,6 +259,10 @@ impl ManagedPool {
     fn reconcile(&mut self, cx: &mut PoolContext<'_>) {
         if !self.uses_log && cx.state.cluster_version >= RELEASE_0_5 {
             self.propose(cx, PoolUpdate::Configure(Arc::clone(&self.status.spec)));
+            return;
+        }
+        if self.needs_restore_id(cx.state) {
+            self.propose_restore_id(cx);
             return;
         }
         self.follow_nodes(cx);

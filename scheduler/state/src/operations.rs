@@ -90,6 +90,10 @@ impl State {
         self.operations.retiring.clear();
         // Ranks may have newer splits than the backup.
         self.operations.splits.clear();
+        for (name, mut status) in self.operations.pools.clone() {
+            status.restore_id = 0;
+            self.operations.pools.insert(name, status);
+        }
         for (name, mut instance) in self.operations.instances.clone() {
             if instance.phase == InstancePhase::Terminating {
                 instance.phase = match self.node_named(&name) {

@@ -41,6 +41,9 @@ pub struct PoolStatus {
     pub pause: Option<PoolPause>,
     pub last_error: Option<ProviderFailure>,
     pub spending: PoolSpending,
+    /// Tells the launches of two copies of one backup apart; 0 until a leader has drawn it after a restore.
+    #[serde(default)]
+    pub restore_id: u32,
 }
 
 /// A change to a pool. One that no longer applies has no effect. Stored in the log, so variants are append-only.
@@ -86,6 +89,12 @@ pub enum PoolUpdate {
     },
     /// Emits a warning about the pool.
     Warn(String),
+    /// Has no effect if the pool has one.
+    SetRestoreId(u32),
+    /// Resumes the pool, and declares that no other cluster uses its instances.
+    Adopt {
+        user: String,
+    },
 }
 
 impl PoolStatus {

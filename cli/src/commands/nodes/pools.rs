@@ -44,7 +44,14 @@ async fn change(context: &CommandContext, action: &PoolAction) -> CliResult {
             let reason = reason.as_deref().unwrap_or_default();
             (pool, client.pause_pool(pool, reason, &user).await?)
         }
-        PoolAction::Resume { pool } => (pool, client.resume_pool(pool, &user).await?),
+        PoolAction::Resume { pool, adopt } => {
+            let request = berth_proto::v1::ResumePoolRequest {
+                name: pool.clone(),
+                user,
+                adopt: *adopt,
+            };
+            (pool, client.resume_pool(request).await?)
+        }
     };
     let json = json!({ "pool": pool, "message": message });
     context.printer.print_message(&message, json, pool)?;

@@ -1,11 +1,25 @@
 //! Launch keys. A listing shows only an instance's key and index, so the key has all that a restored cluster needs to
 //! rebuild a record that its backup lacks.
 //!
-//! The form is `NONCE-FLOOR-OFFERING-FIRST-GAPS` in hexadecimal: the cluster's epoch floor, which each restore raises, a
-//! hash of the offering, the first node's number, and a bit for each later number that the launch skips. The last two
-//! are left out if they do not fit.
+//! The form is `NONCE-OWNER-OFFERING-FIRST-GAPS` in hexadecimal: the [`LaunchOwner`], a hash of the offering, the first
+//! node's number, and a bit for each later number that the launch skips. The last two are left out if they do not fit.
 
 use berth_types::pool::{MAX_LAUNCH_KEY_BYTES, OfferingId};
+
+const RESTORE_ID_BITS: u32 = 24;
+const MAX_RESTORE_ID: u64 = (1 << RESTORE_ID_BITS) - 1;
+
+/// Tells apart a cluster and its restored copies, which share its tags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LaunchOwner {
+    /// Each restore raises it.
+    pub(super) epoch_floor: u32,
+    pub(super) restore_id: u32,
+}
+
+pub(super) fn new_restore_id(unique: &str) -> u32 {
+    (hash(unique) % MAX_RESTORE_ID + 1) as u32
+}
 
 /// FNV-1a, which stays the same across releases.
 fn hash(text: &str) -> u64 {
@@ -28,12 +42,13 @@ fn offering_hash(offering: &OfferingId) -> u64 {
 /// `unique` differs for each launch, and `numbers` ascend.
 pub(super) fn encode(
     unique: &str,
-    epoch_floor: u32,
+    owner: LaunchOwner,
     offering: &OfferingId,
     numbers: &[u32],
 ) -> String {
     let nonce = hash(unique) & 0xff_ffff_ffff_ffff;
-    let short = format!("{nonce:014x}-{epoch_floor:x}-{:x}", offering_hash(offering));
+    let owner = (u64::from(owner.epoch_floor) << RESTORE_ID_BITS) | u64::from(owner.restore_id);
+    let short = format!("{nonce:014x}-{owner:x}-{:x}", offering_hash(offering));
     let Some(first) = numbers.first() else {
         return short;
     };
@@ -58,8 +73,12 @@ fn field(key: &str, position: usize) -> Option<u64> {
     u64::from_str_radix(fields.nth(position)?, 16).ok()
 }
 
-pub(super) fn epoch_floor(key: &str) -> u64 {
-    field(key, 0).unwrap_or(0)
+pub(super) fn owner(key: &str) -> LaunchOwner {
+    let owner = field(key, 0).unwrap_or(0);
+    LaunchOwner {
+        epoch_floor: (owner >> RESTORE_ID_BITS) as u32,
+        restore_id: (owner & MAX_RESTORE_ID) as u32,
+    }
 }
 
 pub(super) fn has_offering(key: &str, offering: &OfferingId) -> bool {
@@ -85,14 +104,18 @@ mod tests {
     #[test]
     fn key_names_its_nodes_unless_they_are_far_apart() {
         let offering = OfferingId::default();
+        let own = LaunchOwner {
+            epoch_floor: u32::MAX,
+            restore_id: new_restore_id("a"),
+        };
         for numbers in [vec![7], vec![0, 2, 3, 9], Vec::from_iter(5..500)] {
-            let key = encode("a", u32::MAX, &offering, &numbers);
+            let key = encode("a", own, &offering, &numbers);
             assert!(key.len() <= MAX_LAUNCH_KEY_BYTES && has_offering(&key, &offering));
             for (index, number) in (0..).zip(numbers) {
                 assert_eq!(node_number(&key, index), Some(number));
             }
         }
-        let key = encode("a", 3, &offering, &[0, 900]);
-        assert_eq!((epoch_floor(&key), node_number(&key, 0)), (3, None));
+        let key = encode("a", own, &offering, &[0, 900]);
+        assert_eq!((owner(&key), node_number(&key, 0)), (own, None));
     }
 }

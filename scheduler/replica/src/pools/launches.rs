@@ -54,7 +54,12 @@ impl ManagedPool {
         let numbers = self.free_numbers(cx.state, request);
         let id = cx.calls.next_id();
         let unique = format!("{id} {} {}", cx.config.proposer, cx.now_ms);
-        let key = launch_key::encode(&unique, cx.state.epoch_floor, &request.offering, &numbers);
+        let key = launch_key::encode(
+            &unique,
+            self.launch_owner(cx.state),
+            &request.offering,
+            &numbers,
+        );
         let mut records = BTreeMap::new();
         for (index, number) in (0..).zip(numbers) {
             let record = PoolInstance {

@@ -87,8 +87,11 @@ impl ManagedPool {
             if !self.launches.contains_key(&instance.record.launch_key)
                 && instance.since_ms.saturating_add(timeout_ms) <= cx.now_ms
             {
-                let reason = format!("it did not register within {} s", timeout_ms / 1_000);
-                self.fail_boot(cx, name, &reason);
+                // An adopted instance has booted for another cluster.
+                if !instance.record.has_worked {
+                    let reason = format!("it did not register within {} s", timeout_ms / 1_000);
+                    self.fail_boot(cx, name, &reason);
+                }
                 self.terminate(cx, name);
             }
             return;

@@ -33,6 +33,8 @@ pub(super) struct PoolListings {
     ended_ms: BTreeMap<String, u64>,
     /// Instances from before a restore whose records cannot be rebuilt; `None` until the first listing.
     pub(super) unclaimed: Option<usize>,
+    /// An operator has said that all instances of the next listing are this cluster's.
+    pub(super) adopts_next: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -274,7 +276,8 @@ impl ManagedPool {
         self.end_instance(cx, name, reason);
     }
 
-    /// Terminates this cluster's orphans, and records its original's instances. Those of a restored copy are ignored.
+    /// Terminates this cluster's orphans, and records the instances of its original and that one's other copies, any of
+    /// which it may replace. Those of its own copies are ignored.
     fn on_unrecorded<'p>(
         &mut self,
         cx: &mut PoolContext<'_>,
@@ -285,16 +288,18 @@ impl ManagedPool {
         self.listings
             .orphans
             .retain(|id, stage| *stage != OrphanStage::Failed || ids.contains(id));
-        let own_floor = u64::from(cx.state.epoch_floor);
+        let own = self.launch_owner(cx.state);
+        let adopts = std::mem::take(&mut self.listings.adopts_next);
         let mut unclaimed = 0;
         for &listed in unrecorded {
             if self.listings.ended_ms.contains_key(&listed.id) {
                 continue;
             }
-            let floor = launch_key::epoch_floor(&listed.launch_key);
-            if floor == own_floor || self.listings.orphans.contains_key(&listed.id) {
+            let owner = launch_key::owner(&listed.launch_key);
+            if owner == own || adopts || self.listings.orphans.contains_key(&listed.id) {
                 self.suspect_orphan(cx, &listed.id);
-            } else if floor < own_floor && listed.state == InstanceState::Running {
+            } else if owner.epoch_floor <= own.epoch_floor && listed.state == InstanceState::Running
+            {
                 if let Some(name) = self.rebuild_record(cx, listed, by_node) {
                     by_node.insert(name, listed);
                 } else {
@@ -333,8 +338,8 @@ impl ManagedPool {
         let mut writes_in_flight = 0;
         if let Some(earlier) = self.instances.get(&name) {
             // The backup may have the name's previous instance.
-            let is_own = launch_key::epoch_floor(&earlier.record.launch_key)
-                == u64::from(cx.state.epoch_floor);
+            let is_own =
+                launch_key::owner(&earlier.record.launch_key) == self.launch_owner(cx.state);
             if is_own || earlier.has_ended || by_node.get(&name).is_some_and(|other| exists(other))
             {
                 return None;

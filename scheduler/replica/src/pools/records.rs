@@ -336,6 +336,10 @@ impl Leader<'_> {
                 self.rounds.request_for_policy();
             }
             PoolUpdate::Resume { .. } => pool.retry_now(),
+            PoolUpdate::Adopt { .. } => {
+                pool.retry_now();
+                pool.adopt_restored();
+            }
             PoolUpdate::Warn(text) => pool.listings.on_warning_committed(text),
             _ => {}
         }

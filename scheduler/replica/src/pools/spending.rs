@@ -87,6 +87,15 @@ impl ManagedPool {
             let text = "is about to reach its spending limit, and gives back its nodes";
             self.propose(cx, PoolUpdate::Warn(text.to_owned()));
         }
+        if !self.has_warned_of_restored
+            && let Some(text) = self.restored_warning()
+        {
+            self.has_warned_of_restored = true;
+            self.propose(
+                cx,
+                PoolUpdate::Warn(format!("will exceed its spending limit: {text}")),
+            );
+        }
         self.retire_all(cx);
         let is_forced = !self.can_pay(state, 0, TERMINATION_RESERVE_MS, cx.now_ms);
         for name in Vec::from_iter(self.instances.keys().cloned()) {

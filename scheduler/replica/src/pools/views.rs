@@ -10,7 +10,6 @@ use berth_planner::policy::{
 use berth_state::pools::PoolStatus;
 use berth_state::{Node, State};
 use berth_types::pool::{OfferingId, PoolInstance, from_micros};
-use berth_types::units::pluralise;
 use berth_types::{CalendarPeriod, NodeId, NodeSpec};
 
 use super::members::saturating_u32;
@@ -275,14 +274,7 @@ impl ManagedPool {
                 warnings.push(format!("a node has registered with {text}"));
             }
         }
-        let restored = self
-            .watched_instances()
-            .filter(|(_, instance)| instance.record.is_restored);
-        let count = restored.count() + self.listings.unclaimed.unwrap_or(0);
-        if count > 0 {
-            let instances = pluralise(count, "instance");
-            warnings.push(format!("{instances} from before the restore may serve the original cluster; if not, terminate them at the provider"));
-        }
+        warnings.extend(self.restored_warning());
         warnings
     }
 }

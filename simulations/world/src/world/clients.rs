@@ -475,6 +475,7 @@ fn operation_request(operation: &AdminOperation) -> Request {
         },
         AdminOperation::ResumePool { name } => Request::ResumePool {
             name,
+            adopt: false,
             user: "operator".into(),
         },
         AdminOperation::Why { job } => Request::Why { job },

@@ -308,6 +308,7 @@ fn unhealthy_boots_pause_the_pool_until_it_is_resumed() {
     let resume = |name: &str| Request::ResumePool {
         name: name.into(),
         user: "ada".into(),
+        adopt: false,
     };
     assert_eq!(
         cloud.cluster.expect_error(resume("bog")).reason,
@@ -520,4 +521,65 @@ fn replaced_node_goes_below_the_minimum_which_is_refilled_later() {
     );
     cloud.advance(60_000);
     assert_eq!(cloud.launches.len(), 2);
+}
+
+#[test]
+fn copies_of_one_backup_terminate_only_their_own_orphans() {
+    let mut cloud = CloudFixture::start(spec(0));
+    let mut backup = cloud.cluster.state().clone();
+    backup.restore(RESTORE_ID_GAP);
+    for _ in 0..2 {
+        cloud.cluster.provider_calls.clear();
+        cloud.cluster.restart_from(&backup, 3);
+        cloud.advance(LISTING_MS);
+        cloud.plan(request(OnDemand, 1));
+    }
+    assert_eq!(cloud.running(), 2);
+    cloud.cluster.change_leader();
+    for mut twin in cloud.instances.clone() {
+        twin.id.push_str("-twin");
+        cloud.instances.push(twin);
+    }
+    cloud.advance(2 * BOOT_TIMEOUT_MS);
+    for instance in &cloud.instances {
+        let is_of_first_copy = instance.launch_key == cloud.launches[0].key;
+        assert_eq!(instance.state == InstanceState::Running, is_of_first_copy);
+    }
+}
+
+#[test]
+fn spending_limit_ends_restored_instances_once_they_are_adopted() {
+    let limit = SpendingLimit {
+        amount_micros: 700,
+        period: CalendarPeriod::Total,
+    };
+    let mut cloud = CloudFixture::start(PoolSpec {
+        spending_limit: Some(limit),
+        ..spec(0)
+    });
+    cloud.plan(request(OnDemand, 1));
+    let mut backup = cloud.cluster.state().clone();
+    backup.restore(RESTORE_ID_GAP);
+    let unrecorded = ProviderInstance {
+        id: "twin".into(),
+        ..cloud.instances[0].clone()
+    };
+    cloud.instances.push(unrecorded);
+    cloud.cluster.restart_from(&backup, 3);
+    cloud.advance(600_000);
+    assert_eq!(cloud.running(), 2, "this may be a drill");
+    let warnings = cloud.cluster.event_texts("pool.warning");
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("--adopt"),
+        "{warnings:?}"
+    );
+
+    cloud.cluster.expect_done(Request::ResumePool {
+        name: "big".into(),
+        user: "ada".into(),
+        adopt: true,
+    });
+    cloud.advance(2 * LISTING_MS);
+    assert_eq!(cloud.running(), 0);
+    assert!(cloud.view().warnings.is_empty());
 }

@@ -62,7 +62,28 @@ impl Transition<'_> {
             }
             PoolUpdate::Resume { user } => self.resume_pool(pool, user),
             PoolUpdate::Warn(text) => self.pool_event("pool.warning", pool, text),
+            PoolUpdate::SetRestoreId(id) => {
+                if let Some(status) = self.pool_mut(pool)
+                    && status.restore_id == 0
+                {
+                    status.restore_id = *id;
+                }
+            }
+            PoolUpdate::Adopt { user } => self.adopt_instances(pool, user),
         }
+    }
+
+    fn adopt_instances(&mut self, pool: &str, user: &str) {
+        let instances = &mut self.state.operations.instances;
+        for (name, mut instance) in instances.clone() {
+            if instance.pool == pool && instance.is_restored {
+                instance.is_restored = false;
+                instances.insert(name, instance);
+            }
+        }
+        let text = format!("adopts all instances with its tags, as {user} has asked");
+        self.pool_event("pool.warning", pool, &text);
+        self.resume_pool(pool, user);
     }
 
     fn pool_mut(&mut self, pool: &str) -> Option<&mut PoolStatus> {
