@@ -74,10 +74,34 @@ pub(crate) fn read_instance(item: &XmlElement) -> Result<ProviderInstance> {
         "stopping" | "stopped" => InstanceState::Stopped,
         _ => InstanceState::Running,
     };
+    // The message begins with a code of its own, which may be more exact.
+    let reason = match item.text("stateReason/message") {
+        "" => item.text("stateReason/code"),
+        message => message,
+    };
     Ok(ProviderInstance {
         id: item.require("instanceId")?.content.clone(),
         launch_key: item.text("clientToken").to_owned(),
         index: item.number("amiLaunchIndex")?,
         state,
+        reason: reason.to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_reason_is_its_message_or_else_its_code() {
+        let limit = "Client.VolumeLimitExceeded: Volume limit exceeded";
+        for (message, expected) in [(limit, limit), ("", "Client.InternalError")] {
+            let xml = format!(
+                "<item><instanceId>i-1</instanceId><amiLaunchIndex>0</amiLaunchIndex>
+                <stateReason><code>Client.InternalError</code><message>{message}</message></stateReason></item>"
+            );
+            let item = XmlElement::parse(xml.as_bytes()).unwrap();
+            assert_eq!(read_instance(&item).unwrap().reason, expected);
+        }
+    }
 }

@@ -42,6 +42,7 @@ pub(super) async fn call(
                     launch_key: launch.key.clone(),
                     index,
                     state: InstanceState::Running,
+                    reason: String::new(),
                 });
             Ok(ProviderReply::Launched(instances.collect()))
         }

@@ -66,6 +66,7 @@ impl SimInstance {
             launch_key: self.launch_key.clone(),
             index: self.index,
             state: self.state(),
+            reason: String::new(),
         }
     }
 }

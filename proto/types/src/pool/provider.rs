@@ -59,6 +59,9 @@ pub struct ProviderInstance {
     /// An index into [`LaunchCall::nodes`].
     pub index: u32,
     pub state: InstanceState,
+    /// Why it has stopped or ended, in the provider's words; empty if unknown.
+    #[serde(default)]
+    pub reason: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -239,20 +239,21 @@ impl ManagedPool {
                 self.listings.on_ended(&listed.id, cx.now_ms)
             }
         }
-        self.on_instance_gone(cx, name, Some(listed.state));
+        self.on_instance_gone(cx, name, Some(listed));
     }
 
     fn on_instance_gone(
         &mut self,
         cx: &mut PoolContext<'_>,
         name: &str,
-        listed: Option<InstanceState>,
+        listed: Option<&ProviderInstance>,
     ) {
         let instance = &self.instances[name];
         let was_starting = instance.is_starting() && !instance.record.is_restored;
         let record = instance.record.clone();
+        let state = listed.map(|listed| listed.state);
         // Some providers simply drop a reclaimed instance from their listings.
-        let is_reclaimed = listed == Some(InstanceState::Reclaimed)
+        let is_reclaimed = state == Some(InstanceState::Reclaimed)
             || (listed.is_none()
                 && record.offering.is_spot()
                 && record.phase != InstancePhase::Terminating);
@@ -261,19 +262,25 @@ impl ManagedPool {
         } else {
             self.outcome_of_release(cx, name)
         };
-        let reason = match listed {
+        let summary = match state {
             Some(InstanceState::Reclaimed) => "the provider has reclaimed its instance",
             Some(InstanceState::Stopped) => "its instance has stopped",
             Some(_) => "its instance has ended",
             None => "the provider does not list its instance",
         };
+        let reason = match listed {
+            Some(listed) if !listed.reason.is_empty() => {
+                format!("{summary}: {:.160}", listed.reason)
+            }
+            _ => summary.to_owned(),
+        };
         cx.observe(&record, outcome, u32::from(record.granted_ms.is_some()));
         if was_starting && is_reclaimed {
             self.give_back_launch(cx, &record.launch_key);
         } else if was_starting {
-            self.fail_boot(cx, name, reason);
+            self.fail_boot(cx, name, &reason);
         }
-        self.end_instance(cx, name, reason);
+        self.end_instance(cx, name, &reason);
     }
 
     /// Terminates this cluster's orphans, and records the instances of its original and that one's other copies, any of

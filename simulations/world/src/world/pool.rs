@@ -187,6 +187,7 @@ impl ChaosSim<'_> {
                         launch_key: launch.key.clone(),
                         index,
                         state: InstanceState::Running,
+                        reason: String::new(),
                     });
                 }
                 ProviderReply::Launched(instances)

@@ -135,6 +135,7 @@ impl CloudFixture {
                 launch_key: call.key.clone(),
                 index,
                 state: InstanceState::Running,
+                reason: String::new(),
             });
         }
         if !self.launches.contains(&call)
@@ -497,6 +498,7 @@ fn removed_pool_is_listed_before_it_is_forgotten() {
         launch_key: "earlier".into(),
         index: 0,
         state: InstanceState::Stopped,
+        reason: String::new(),
     });
     cloud.cluster.expect_done(configure(None));
     cloud.cluster.run(2_000);
@@ -582,4 +584,14 @@ fn spending_limit_ends_restored_instances_once_they_are_adopted() {
     cloud.advance(2 * LISTING_MS);
     assert_eq!(cloud.running(), 0);
     assert!(cloud.view().warnings.is_empty());
+}
+
+#[test]
+fn failed_boot_has_the_providers_reason() {
+    let mut cloud = CloudFixture::start(spec(0));
+    cloud.plan(request(OnDemand, 1));
+    cloud.instances[0].state = InstanceState::Terminated;
+    cloud.instances[0].reason = "Client.InvalidKMSKey.InvalidState".into();
+    cloud.advance(LISTING_MS);
+    assert!(cloud.cluster.event_texts("pool.boot_failed")[0].contains("InvalidKMSKey"));
 }
