@@ -253,6 +253,7 @@ fn under_replicated<'a>(
     let record = job.checkpoints.first()?;
     let key = record.key(job.id);
     let mut present = state.present_copies(key).count();
+    let mut desired = desired_copies(job);
     if let Some(set) = state.checkpoint_shards.get(&key) {
         // Shards reach a working store sooner than one node could fetch them all.
         if !state.job_stores.get(&job.id)?.is_failing || state.durable_record(key).is_some() {
@@ -269,8 +270,12 @@ fn under_replicated<'a>(
         return None;
     } else if ties_up_rented_node(state, key) {
         present = 0;
+        // `copies = 0` spares a running job the traffic, but must not keep a node rented for one that waits.
+        if job.attempt.is_none() && may_use_local_disk(job) {
+            desired = 1;
+        }
     }
-    (present < desired_copies(job) && !record.is_durable()).then_some((record, key))
+    (present < desired && !record.is_durable()).then_some((record, key))
 }
 
 /// True if only rented nodes have a checkpoint, and at most one of them stays in service. A pool cannot release the
@@ -324,6 +329,28 @@ mod tests {
     use berth_types::{Epoch, NodeDrain, NodeSpec};
 
     use super::*;
+
+    #[test]
+    fn job_without_copies_gets_one_only_while_it_waits() {
+        let mut cluster = berth_fixtures::TestCluster::new();
+        let mut node = berth_fixtures::node("p-0", 1, "a100");
+        node.set_cloud(Some(CloudFacts::default()));
+        cluster.add_node(node);
+        let mut spec = berth_fixtures::job(1, 1_000);
+        spec.checkpoint.copies = Some(0);
+        let id = cluster.submit(spec).unwrap();
+        cluster.apply_and_run(&cluster.plan_all());
+        cluster.report_checkpoint(id);
+        let mut job = Job::clone(&cluster.state.jobs[&id]);
+        let note = CheckpointCopyUpdate::Written(job.checkpoints[0].key(id));
+        cluster.commit_ok(Command::RecordCopy {
+            node: NodeId(1),
+            note,
+        });
+        assert!(under_replicated(&cluster.state, &job).is_none());
+        job.attempt = None;
+        assert!(under_replicated(&cluster.state, &job).is_some());
+    }
 
     #[test]
     fn checkpoint_is_copied_off_its_last_rented_holder() {

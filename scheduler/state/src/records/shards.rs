@@ -13,6 +13,8 @@ use super::copies::checkpoint_range;
 pub(crate) const MAX_SHARDS: u32 = 1_024;
 /// Per job. Twice what an agent keeps unacknowledged.
 pub(crate) const MAX_INCOMPLETE_SETS: usize = 16;
+/// Has the shards of machines that no longer exist. Real ids begin at 1.
+const NO_NODE: NodeId = NodeId(0);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeShard {
@@ -70,6 +72,35 @@ impl State {
         job: JobId,
     ) -> impl Iterator<Item = (&CheckpointKey, &Arc<ShardSet>)> {
         self.checkpoint_shards.range(checkpoint_range(job))
+    }
+
+    /// Records that a node has a new disk. Its shards keep their records, by which a merged copy serves them.
+    pub(crate) fn forget_shards_on(&mut self, node: NodeId) {
+        let forget = |shards: &mut [NodeShard]| {
+            for part in shards.iter_mut().filter(|part| part.node == node) {
+                part.node = NO_NODE;
+            }
+        };
+        let is_affected = |shards: &[NodeShard]| shards.iter().any(|part| part.node == node);
+        for (key, mut set) in self.checkpoint_shards.clone() {
+            if is_affected(&set.shards) {
+                forget(&mut Arc::make_mut(&mut set).shards);
+                self.checkpoint_shards.insert(key, set);
+            }
+        }
+        for (job, mut store) in self.job_stores.clone() {
+            if store
+                .pending_uploads()
+                .any(|upload| is_affected(&upload.shards))
+            {
+                let edited = Arc::make_mut(&mut store);
+                let last = edited.ended.as_mut().and_then(|ended| ended.last.as_mut());
+                for upload in edited.upload.iter_mut().chain(last) {
+                    forget(&mut upload.shards);
+                }
+                self.job_stores.insert(job, store);
+            }
+        }
     }
 
     /// True if some shards of a newer checkpoint than the registered ones have been verified.

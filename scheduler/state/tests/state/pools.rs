@@ -7,13 +7,14 @@ use berth_state::apply::{CommandResult, Rejection};
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::operations::OperationStep;
 use berth_state::pools::{PoolStatus, PoolUpdate, launch_id};
-use berth_state::{CheckpointCopyUpdate, Command};
+use berth_state::{CheckpointCopyUpdate, Command, NodeShard, StoreUpdate};
 use berth_types::CalendarPeriod::{Day, Total};
 use berth_types::pool::{
     CapacityType, CloudFacts, InstancePhase, OfferingId, PoolInstance, PoolSpec,
 };
 use berth_types::{
-    AccessRole, CertIdentity, CertificateGrant, JobSpec, JobState, LostNodePolicy, SiteConfig,
+    AccessRole, CertIdentity, CertificateGrant, CheckpointShard, Epoch, JobSpec, JobState,
+    LostNodePolicy, SiteConfig, StoreUrl,
 };
 
 use crate::make;
@@ -310,4 +311,34 @@ fn new_instance_holds_none_of_the_checkpoints_of_the_last() {
     assert!(cluster.state.checkpoint_copies.contains_key(&key));
     cluster.add_node(make::node("p-0", 2));
     assert!(!cluster.state.checkpoint_copies.contains_key(&key));
+}
+
+#[test]
+fn new_instance_holds_none_of_the_shards_of_the_last() {
+    let mut cluster = launching();
+    cluster.add_node(make::node("p-0", 2));
+    let job = cluster.submit(make::job("train", 1)).unwrap();
+    cluster.apply_and_run(&cluster.plan_all());
+    let url = StoreUrl::parse("s3://lab/job").unwrap();
+    cluster.commit_ok(Command::UpdateStore(job, StoreUpdate::Open(url)));
+    let node = cluster.state.node_named("p-0").unwrap().id;
+    let record = berth_fixtures::checkpoint(Epoch(1), 1, "/ckpt");
+    for index in 0..2 {
+        let shard = CheckpointShard {
+            index,
+            count: 2,
+            record: record.clone(),
+        };
+        let add = StoreUpdate::AddShard {
+            part: Box::new(NodeShard { node, shard }),
+            trains_on: true,
+        };
+        cluster.commit_ok(Command::UpdateStore(job, add));
+    }
+    cluster.commit_ok(end("a"));
+    cluster.commit_ok(launch("b", &["p-0"]));
+    cluster.add_node(make::node("p-0", 2));
+    let shards = cluster.state.shards_of(record.key(job));
+    assert_eq!(shards.len(), 2);
+    assert!(!cluster.state.are_shards_present(shards));
 }

@@ -60,6 +60,7 @@ impl Transition<'_> {
         let pool = self.state.pool(&instance.pool);
         if pool.is_some_and(|pool| !pool.spec.has_up_down_scripts()) {
             self.forget_checkpoints_on(id)?;
+            self.state.forget_shards_on(id);
         }
         let state = &mut *self.state;
         state.health.remove(&id);
