@@ -167,3 +167,37 @@ fn fixed_pool_loses_extra_nodes_only_under_a_policy_named_autoscale() {
         assert_eq!(fixture.plan_at(3_600).pools.get("p").copied(), target);
     }
 }
+
+#[test]
+fn pod_starts_an_empty_pool_but_grows_none_whose_nodes_refuse_it() {
+    use berth_types::pods::{JobPods, PodRef};
+
+    for nodes in [0, 1] {
+        let mut fixture = AutoscaleFixture::new(0);
+        fixture.cluster = TestCluster::new();
+        fixture.cluster.pools.push(pool(nodes));
+        if nodes == 1 {
+            fixture.cluster.add_node(node("p-0"));
+        }
+        let pod = PodRef {
+            name: "p".into(),
+            uid: "u".into(),
+            selector: 7,
+            ..PodRef::default()
+        };
+        let pods = JobPods {
+            cluster: "c".into(),
+            namespace: "default".into(),
+            members: vec![pod],
+            ..JobPods::default()
+        };
+        let mut spec = pods.into_job();
+        spec.name = "p".into();
+        spec.groups = lab::job(1, 0).groups;
+        spec.groups[0].resources.millicpu = 1_000;
+        fixture.cluster.submit(spec).expect("the job is valid");
+        let plan = fixture.plan_at(fixture.cluster.now_ms / 1_000 + 100);
+        assert!(plan.bundles.is_empty());
+        assert_eq!(pool_size(&plan), Some(1), "from {nodes} nodes");
+    }
+}
