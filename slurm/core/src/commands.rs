@@ -12,7 +12,7 @@ const ALLOCATION_OPTIONS: &str = "help,h usage version,V account,A= begin,b= chd
     mem-per-gpu= mincpus= nice=? nodefile,F= nodelist,w= nodes,N= ntasks,n= ntasks-per-gpu|ntasks-per-tres=
     ntasks-per-node|tasks-per-node= overcommit,O partition,p= priority= qos,q= quiet,Q reservation= signal= time,t=
     tres-bind= tres-per-task= wckey= deadline= time-min= tmp= use-min-nodes verbose,v container-image=
-    container-mounts= container-workdir=";
+    container-mounts= container-workdir= spot";
 const ALLOCATION_IGNORED: &str = "acctg-freq= cluster-constraint= clusters|cluster,M= contiguous context=
     core-spec,S= cores-per-socket= cpu-freq= delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint=
     mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core= ntasks-per-socket= oom-kill-step=? oversubscribe,s

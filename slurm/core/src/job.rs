@@ -95,6 +95,7 @@ pub fn build_draft(
     spec.name = job_name(options, command).to_owned();
     spec.user.clone_from(&caller.user);
     spec.tasks.allocation = true;
+    spec.spot |= options.has("spot");
     let mut caveats = crate::warnings::for_options(options);
     spec.time_limit_ms = time_limit(components, &mut caveats)?.unwrap_or(spec.time_limit_ms);
     spec.priority = priority(options)?.unwrap_or(spec.priority);

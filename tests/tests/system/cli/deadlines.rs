@@ -80,3 +80,17 @@ async fn requeue_renews_only_a_deadline_that_has_passed() {
     assert_eq!(deadlines[2], deadlines[0]);
     assert!(deadlines[3] > deadlines[1], "{deadlines:?}");
 }
+
+#[tokio::test]
+async fn srun_and_salloc_allow_spot_on_request() {
+    let cluster = small_cluster().await;
+    let commands = "set -e
+        berth slurm install bin
+        bin/srun --spot true
+        bin/salloc --spot true
+        bin/srun true";
+    shell(&cluster, commands).await;
+    for (job, spot) in [("1", true), ("2", true), ("3", false)] {
+        assert_eq!(spec_of(&cluster, job).await["spot"], spot, "{job}");
+    }
+}
