@@ -256,13 +256,19 @@ async fn last_lines_offset(
     }
 }
 
-/// Returns where the last `lines` lines start, if `text` contains them all. An unterminated line counts.
+/// Returns where the last `lines` lines start, if `text` contains them all. An unterminated line counts, and so does
+/// each update of a progress bar.
 fn last_lines_start(text: &[u8], lines: u64) -> Option<usize> {
     let Some(before) = lines.checked_sub(1) else {
         return Some(text.len());
     };
-    let body = text.strip_suffix(b"\n").unwrap_or(text);
-    let mut ends = body.iter().enumerate().rev().filter(|(_, b)| **b == b'\n');
+    let ends_line =
+        |pair: &[u8]| pair[0] == b'\n' || (pair[0] == b'\r' && !b"\r\n".contains(&pair[1]));
+    let mut ends = text
+        .windows(2)
+        .enumerate()
+        .rev()
+        .filter(|(_, pair)| ends_line(pair));
     let end = ends.nth(usize::try_from(before).unwrap_or(usize::MAX));
     end.map(|(index, _)| index + 1)
 }
@@ -402,6 +408,9 @@ mod tests {
             ("a\nb\nc", 2, Some("b\nc")),
             ("a\nb\nc\n", 0, Some("")),
             ("a\n\n\n", 1, Some("\n")),
+            ("a\n\r1%\r2%\r3%", 2, Some("2%\r3%")),
+            ("1%\r2%\r", 1, Some("2%\r")),
+            ("a\r\nb\r\r\nc\r\n", 2, Some("b\r\r\nc\r\n")),
             // The first line may have begun before the text.
             ("a\nb\nc\n", 3, None),
             ("", 1, None),
