@@ -3,8 +3,8 @@
 use berth_types::array::ArrayIdentity;
 use berth_types::{
     ArraySpec, DependencyKind, DependencyUpdate, GpuBinding, IndexRange, IndexRanges,
-    JobDependency, ParameterAxis, PreStartSettings, StartRules, TaskRules, TimeLimitSignal,
-    TopologyScope, UnmetDependencyAction,
+    JobDependency, NodeCountRange, ParameterAxis, PreStartSettings, StartRules, TaskRules,
+    TimeLimitSignal, TopologyScope, UnmetDependencyAction,
 };
 
 use super::encode_list;
@@ -56,9 +56,11 @@ convert! {
     }
     encode {
         exclude_nodes: value.exclude_nodes.clone().map(|names| v1::revision::Nodes { names }),
+        node_count: value.node_count.map(|NodeCountRange { nodes, max_nodes }| v1::revision::NodeCount { nodes, max_nodes }),
     }
     decode {
         exclude_nodes: wire.exclude_nodes.map(|nodes| nodes.names),
+        node_count: wire.node_count.map(|v1::revision::NodeCount { nodes, max_nodes }| NodeCountRange { nodes, max_nodes }),
         // Only the masters set these two.
         admitted: None,
         unix_groups: None,

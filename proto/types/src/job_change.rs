@@ -82,7 +82,12 @@ impl JobChange {
         if anytime.is_some_and(|anytime| anytime.idle_timeout_ms.is_some()) {
             return RELEASE_0_5;
         }
+        let resizes = |pre_start: &PreStartSettings| pre_start.node_count.is_some();
         match self {
+            JobChange::Revise(pre_start) if resizes(pre_start) => RELEASE_0_5,
+            JobChange::Update(update) if update.pre_start.as_ref().is_some_and(resizes) => {
+                RELEASE_0_5
+            }
             JobChange::Update(_) | JobChange::ByAdmin(_) => REQUESTS_SINCE,
             JobChange::Revise(pre_start) if !pre_start.other_queues.is_empty() => REQUESTS_SINCE,
             JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {

@@ -158,6 +158,16 @@ pub struct PreStartSettings {
     /// The owner's Unix groups, freshly looked up. Set by masters.
     #[serde(default)]
     pub unix_groups: Option<Vec<String>>,
+    /// Only for a job with one group, which has a layout.
+    #[serde(default)]
+    pub node_count: Option<NodeCountRange>,
+}
+
+/// New values for the fields of a [`SlurmLayout`](crate::SlurmLayout).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeCountRange {
+    pub nodes: u32,
+    pub max_nodes: u32,
 }
 
 impl PreStartSettings {
@@ -167,6 +177,7 @@ impl PreStartSettings {
             || self.account.is_some()
             || self.qos.is_some()
             || self.exclude_nodes.is_some()
+            || self.node_count.is_some()
     }
 
     pub fn apply(&self, spec: &mut JobSpec) {
@@ -195,6 +206,13 @@ impl PreStartSettings {
             for group in &mut spec.groups {
                 group.exclude_nodes.clone_from(nodes);
             }
+        }
+        if let Some(count) = self.node_count
+            && let [group] = spec.groups.as_mut_slice()
+            && let Some(layout) = group.layout.as_mut().map(Arc::make_mut)
+        {
+            layout.nodes = count.nodes;
+            layout.max_nodes = count.max_nodes;
         }
         if let Some(admitted) = &self.admitted {
             copy_admitted_fields(spec, admitted);

@@ -123,7 +123,7 @@ pub use job_rules::{
     TopologyScope, UnmetDependencyAction,
 };
 pub use job_update::{
-    AnytimeSettings, DependencyUpdate, JobUpdate, NewTimeLimit, PreStartSettings,
+    AnytimeSettings, DependencyUpdate, JobUpdate, NewTimeLimit, NodeCountRange, PreStartSettings,
 };
 pub use job_view::{
     ArrayView, ExpectedStart, JobBrief, JobFilter, JobProgress, JobView, MAX_PAGE_SIZE,

@@ -125,6 +125,13 @@ impl Leader<'_> {
                 update.apply(&mut spec);
                 Arc::new(spec)
             };
+            if pre_start.node_count.is_some() {
+                // Admission relies on a valid layout.
+                let errors = updated(job).validate_for_version(state.cluster_version);
+                if !errors.is_empty() {
+                    return Err(ApiError::validation("JOB_INVALID", errors));
+                }
+            }
             if pre_start.queue.is_some() {
                 resolve::check_queues(&state, &updated(job))
                     .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;

@@ -4,7 +4,8 @@
 
 use berth_job::timestamp::TimeOccurrence;
 use berth_types::{
-    AnytimeSettings, JobUpdate, NewTimeLimit, NodeReservation, PreStartSettings, QueueLimits,
+    AnytimeSettings, JobUpdate, NewTimeLimit, NodeCountRange, NodeReservation, PreStartSettings,
+    QueueLimits,
 };
 
 use crate::dependency::{self, DependencySpec};
@@ -53,6 +54,12 @@ fn parse_nodes(text: &str) -> Option<Vec<String>> {
     } else {
         values::nodes(text)
     }
+}
+
+fn parse_node_count(text: &str) -> Option<NodeCountRange> {
+    let (nodes, max) = values::range(text)?;
+    let max_nodes = if max > nodes { max } else { 0 };
+    (nodes > 0).then_some(NodeCountRange { nodes, max_nodes })
 }
 
 impl KeyValueArgs {
@@ -161,6 +168,7 @@ impl KeyValueArgs {
             account: self.take("account", 2),
             qos: self.take("qos", 2),
             exclude_nodes: self.take_parsed("excnodelist", 3, values::nodes)?,
+            node_count: self.take_parsed("numnodes", 4, parse_node_count)?,
             ..PreStartSettings::default()
         };
         let time_limit = self.take_parsed("timelimit", 5, parse_limit)?;
@@ -175,7 +183,7 @@ impl KeyValueArgs {
         };
         self.finish(
             "a job's TimeLimit, JobName, Comment, Priority, Nice, ArrayTaskThrottle, Dependency, StartTime, \
-             Partition, Account, QOS and ExcNodeList; for more, submit it again",
+             Partition, Account, QOS, NumNodes and ExcNodeList; for more, submit it again",
         )?;
 
         let update = JobUpdate {

@@ -228,6 +228,14 @@ async fn update_job(
             Some(relative.resolve(current_ms).unwrap_or(0))
         }
     };
+    if update
+        .pre_start
+        .as_ref()
+        .is_some_and(|new| new.node_count.is_some())
+    {
+        // A version check: masters that lack this call would ignore the count.
+        client.pools().await?;
+    }
     client.change(job, (&update).into(), user).await.map(drop)
 }
 

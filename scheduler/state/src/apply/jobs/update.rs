@@ -169,6 +169,13 @@ impl Transition<'_> {
                 errors.push(ValidationError::new("job", problem, "submit it again"));
             }
         }
+        let has_one_layout =
+            matches!(job.spec.groups.as_slice(), [group] if group.layout.is_some());
+        if pre_start.node_count.is_some() && !has_one_layout {
+            let problem = "the job has several components, or counts workers instead of nodes";
+            let hint = "use `berth scale` for workers, or submit it again";
+            errors.push(ValidationError::new("nodes", problem, hint));
+        }
         if let Some(after) = &pre_start.after {
             self.check_dependencies(&after.jobs)?;
             errors.extend(self.dependency_error(job, after));
