@@ -11,6 +11,7 @@ mod policy;
 mod pool;
 mod queue;
 mod rental;
+mod requeue;
 mod reservation;
 mod restore;
 mod sbatch;
@@ -40,6 +41,7 @@ pub(crate) use pmix::PmixArgs;
 pub(crate) use policy::{DEFAULT_OBJECTIVE, PolicySubcommand};
 pub(crate) use pool::{PoolAction, PoolCommand};
 pub(crate) use queue::{QueueAction, QueueSetArgs};
+pub(crate) use requeue::RequeueCommand;
 pub(crate) use reservation::ReservationAction;
 pub(crate) use restore::RestoreArgs;
 pub(crate) use service::{GatewayArgs, KeyAction, KeyArgs};
@@ -123,6 +125,9 @@ pub(crate) enum Command {
         /// Break down its GPU time: productive work, startup, checkpoints, lost work
         #[arg(long)]
         ledger: bool,
+        /// Print it as a job file
+        #[arg(long, conflicts_with = "ledger")]
+        file: bool,
     },
     /// Open a shell or run a command in a running job
     ///
@@ -201,18 +206,8 @@ pub(crate) enum Command {
     },
     /// Let held jobs start
     Release(JobIdsArgs),
-    /// Stop and requeue running jobs, or resubmit failed ones
-    Requeue {
-        /// Which.
-        #[command(flatten)]
-        jobs: JobIdsArgs,
-        /// Hold the requeued jobs until `berth release`
-        #[arg(long)]
-        hold: bool,
-        /// Restart finished jobs from scratch instead of from their checkpoints
-        #[arg(long)]
-        fresh: bool,
-    },
+    #[command(flatten)]
+    Requeue(RequeueCommand),
     /// Limit how many elements of a job array run concurrently
     Limit {
         /// Id of the array

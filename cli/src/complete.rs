@@ -41,7 +41,7 @@ enum CompletionKind {
 /// name is not a queue's gives that argument another id.
 fn argument_kind(command: &str, argument: &str) -> Option<CompletionKind> {
     Some(match (command, argument) {
-        ("cancel" | "hold" | "release" | "requeue" | "update", "ids")
+        ("cancel" | "pause" | "resume" | "hold" | "release" | "requeue" | "update", "ids")
         | ("scale" | "limit" | "shell" | "forward", "id") => CompletionKind::UnfinishedJob,
         ("job" | "logs" | "fetch" | "why" | "workflow", "id") | ("events" | "explain", "job") => {
             CompletionKind::Job

@@ -1,4 +1,4 @@
-//! Resubmits an unsuccessful job from the spec that the masters have stored.
+//! Resubmits a finished job from the spec that the masters have stored.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,20 +27,44 @@ const ON_BEHALF_REJECTIONS: [&str; 5] = [
 const SUBMIT_HINT: &str = "`berth submit` runs its file once more";
 
 /// The environment variable with `ID-SUBMIT_TIME_MS` of the first job or array in a chain of reruns.
-const REQUEUE_OF: &str = "BERTH_REQUEUE_OF";
+pub const REQUEUE_OF: &str = "BERTH_REQUEUE_OF";
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RerunOptions {
+pub struct RerunOptions<'a> {
     /// Whether the new job is held until released.
     pub held: bool,
     /// Whether to start from scratch instead of resuming from checkpoints.
     pub fresh: bool,
+    /// The `--set` assignments that the caller applies to the new spec.
+    pub overrides: &'a [String],
 }
 
-fn check_requeueable(job: &JobView) -> Result<(), Error> {
-    let message = if job.state == JobState::Completed {
-        format!("job {} has completed", job.id)
-    } else if job.spec.is_orphan_stub() {
+impl RerunOptions<'_> {
+    /// True if the new job does not simply continue the old one.
+    pub fn differs(&self) -> bool {
+        self.fresh || !self.overrides.is_empty()
+    }
+
+    /// True if an assignment is to this key, or to one below it.
+    pub fn sets(&self, key: &str) -> bool {
+        let mut rests = self
+            .overrides
+            .iter()
+            .filter_map(|text| text.strip_prefix(key));
+        rests.any(|rest| rest.starts_with(['=', '.']))
+    }
+}
+
+fn check_requeueable(job: &JobView, options: RerunOptions<'_>) -> Result<(), Error> {
+    if job.state == JobState::Completed && !options.differs() {
+        let hint =
+            "--fresh runs it again, --set with changes, and `berth submit` with its current files";
+        return Err(Error::invalid(
+            format!("job {} has completed", job.id),
+            hint,
+        ));
+    }
+    let message = if job.spec.is_orphan_stub() {
         format!(
             "the command of job {} was lost in a restore, or is not shown to you",
             job.id
@@ -58,24 +82,34 @@ fn check_requeueable(job: &JobView) -> Result<(), Error> {
     Err(Error::invalid(message, SUBMIT_HINT))
 }
 
-/// Resubmits a finished job, and returns the new id and spec. An element becomes a one-element array, and an array
+/// Returns the spec with which a finished job runs again. An element becomes a one-element array, and an array
 /// keeps only its incomplete elements. `resubmitted` maps dependencies that were also resubmitted to their new ids.
-pub async fn resubmit(
+pub async fn rerun_spec(
     client: &Client,
     job: &JobView,
-    RerunOptions { held, fresh }: RerunOptions,
+    options: RerunOptions<'_>,
     resubmitted: &BTreeMap<JobId, JobId>,
-) -> Result<(JobId, JobSpec), Error> {
-    check_requeueable(job)?;
+) -> Result<JobSpec, Error> {
+    check_requeueable(job, options)?;
+    // Other indices or parameters make it another array, to which no earlier result belongs.
+    let is_other_array = options.sets("array") || options.sets("parameters");
+    let starts_over = job.state == JobState::Completed || is_other_array;
+    let fresh = options.fresh || starts_over || options.sets("checkpoint.from");
     let mut spec = match job.element {
         Some(element) => client.job(element.array).await?.spec.as_submitted(),
         None => job.spec.as_submitted(),
     };
     if let Some(array) = &mut spec.array {
         // The rerun's tasks see the id and size of the original array.
-        array.part_of = Some(array.identity(job.element.map_or(job.id, |element| element.array)));
+        if is_other_array {
+            array.part_of = None;
+        } else if !starts_over || job.element.is_some() {
+            array.part_of =
+                Some(array.identity(job.element.map_or(job.id, |element| element.array)));
+        }
         array.indices = match job.element {
             Some(element) => IndexRanges::from_sorted([element.index]),
+            None if starts_over => array.indices.clone(),
             None => unfinished_indices(client, job, &array.indices).await?,
         };
     }
@@ -95,7 +129,7 @@ pub async fn resubmit(
     renew_past_deadline(&mut spec, job);
 
     // The original's begin time and workflow do not carry over.
-    spec.starts.held = held;
+    spec.starts.held = options.held;
     spec.starts.begin_ms = 0;
     spec.starts.workflow = String::new();
     if spec.checkpoint.inherits.is_none()
@@ -110,7 +144,7 @@ pub async fn resubmit(
         origin.input = None;
         origin.terminal = None;
     }
-    Ok((submit_as_owner(client, job.id, &spec).await?, spec))
+    Ok(spec)
 }
 
 /// A deadline that has passed would force the rerun onto on-demand nodes, so it gets as long as `ended` had.
@@ -171,7 +205,11 @@ fn set_requeue_variable(spec: &mut JobSpec, ended: &JobView, fresh: bool) {
 
 /// Submits under the original owner's name. Masters take the owner from the caller's certificate, so an admin calls on
 /// the owner's behalf. Without a certificate, they keep the user in an admin's spec.
-async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Result<JobId, Error> {
+pub async fn submit_as_owner(
+    client: &Client,
+    ended: JobId,
+    spec: &JobSpec,
+) -> Result<JobId, Error> {
     let owner = &spec.user;
     let certificate = client.dialler().leaf();
     if certificate.is_none_or(|leaf| leaf.identity.name == *owner) {

@@ -83,7 +83,18 @@ pub fn read_document(
     if !errors.is_empty() {
         return Err(invalid(errors));
     }
-    let submitter = SubmitterContext {
+    let submitter = local_submitter(file, default_name, idempotency_key, directory);
+    jobfile::read_all(&document, &submitter).map_err(invalid)
+}
+
+/// This host and user, with the arguments of [`read_document`].
+pub fn local_submitter(
+    file: &str,
+    default_name: String,
+    idempotency_key: Option<Uuid>,
+    directory: PathBuf,
+) -> SubmitterContext<'static> {
+    SubmitterContext {
         user: user_name(),
         job_name: default_name,
         directory,
@@ -94,6 +105,5 @@ pub fn read_document(
         launchers: launchers(),
         files: &LocalFiles,
         from_shell: file == COMMAND_LINE,
-    };
-    jobfile::read_all(&document, &submitter).map_err(invalid)
+    }
 }

@@ -9,7 +9,7 @@ use super::Cli;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Run jobs", &["submit", "run", "validate", "shell", "forward", "wait", "fetch", "secret", "launchers"]),
     ("Inspect jobs", &["jobs", "job", "logs", "why", "metrics", "workflow", "notify"]),
-    ("Control jobs", &["cancel", "hold", "release", "requeue", "scale", "limit", "time-limit", "update"]),
+    ("Control jobs", &["cancel", "pause", "resume", "hold", "release", "requeue", "scale", "limit", "time-limit", "update"]),
     ("Serve models", &["services", "key", "gateway"]),
     ("Monitor the cluster", &["status", "top", "ui", "events", "report", "doctor"]),
     ("Manage nodes", &["nodes", "node", "drain", "undrain", "pools", "pool", "reservations", "reservation"]),

@@ -3,6 +3,7 @@
 //! [`parse`] builds a generic document, [`apply_override`] changes one of its keys (`--set`), and [`read`] converts it.
 //! The keys are declared once, in [`keys`], and [`schema`] publishes them.
 
+mod amend;
 mod array;
 mod begin;
 mod counted;
@@ -34,6 +35,7 @@ mod units;
 mod workflow;
 #[cfg(test)]
 mod workflow_tests;
+mod writer;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -47,6 +49,7 @@ use serde_json::Value;
 
 use crate::SubmitterFiles;
 use crate::launchers::{self, LauncherFile, LauncherRegistry};
+pub use amend::amend;
 pub use document::{JobDocument, JobFileFormat, MAX_FILE_BYTES, apply_override, decode, parse};
 use group::read_groups;
 use paths::{ExpansionScope, PathExpander};
@@ -57,6 +60,7 @@ pub use syntax::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub(crate) use units::memory_bytes;
 pub use units::{duration_ms, is_minutes_or_months, thousandths};
 pub use workflow::read_all;
+pub use writer::{to_keys, write};
 
 /// The submitter's identity and environment, as far as reading a job file needs them.
 pub struct SubmitterContext<'a> {

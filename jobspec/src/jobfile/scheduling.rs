@@ -126,7 +126,7 @@ pub(super) fn read_task_rules(
 }
 
 /// Signals by name, as they are numbered on Linux.
-const SIGNALS: [(&str, u8); 9] = [
+pub(super) const SIGNALS: [(&str, u8); 9] = [
     ("HUP", 1),
     ("INT", 2),
     ("QUIT", 3),

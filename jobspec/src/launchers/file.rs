@@ -97,6 +97,20 @@ impl LauncherFile {
         spec.launcher = Some(Arc::new(self.template()));
     }
 
+    pub(super) fn from_template(template: LauncherSpec) -> Self {
+        Self {
+            name: template.name,
+            drops: template.stripped_words,
+            prepare: template.prepare,
+            first: template.head_script,
+            each: template.worker_script,
+            ready: template.ready,
+            command: template.command,
+            ssh: template.ssh,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn template(&self) -> LauncherSpec {
         LauncherSpec {
             name: self.name.clone(),

@@ -11,7 +11,7 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use berth_config::closest_match;
-use berth_types::ValidationError;
+use berth_types::{JobSpec, LauncherSpec, ValidationError};
 
 use crate::SubmitterFiles;
 pub use apply::apply_launcher;
@@ -44,6 +44,13 @@ const BUILT_IN: &[(&str, &str)] = shipped![
     "tensorflow",
     "torchrun",
 ];
+
+/// The job file keys that a launcher sets; `None` unless it is built in.
+pub(crate) fn built_in_keys(template: &LauncherSpec) -> Option<Vec<String>> {
+    let (name, text) = BUILT_IN.iter().find(|(name, _)| *name == template.name)?;
+    let file = LauncherFile::parse(name, text).ok()?;
+    (file.template() == *template).then(|| file.job.keys().cloned().collect())
+}
 
 /// An unparsed launcher file and its origin.
 pub struct LauncherSource {
@@ -83,11 +90,24 @@ impl LauncherSource {
 #[derive(Clone, Debug, Default)]
 pub struct LauncherRegistry {
     directories: Vec<PathBuf>,
+    /// A stored job's templates, which come first.
+    stored: Vec<LauncherSpec>,
 }
 
 impl LauncherRegistry {
     pub fn new(directories: Vec<PathBuf>) -> Self {
-        Self { directories }
+        Self {
+            directories,
+            stored: Vec::new(),
+        }
+    }
+
+    /// Lets a stored job be read again without its launchers' files.
+    pub(crate) fn add_stored(&mut self, spec: &JobSpec) {
+        self.stored.extend(spec.launcher.as_deref().cloned());
+        for role in spec.groups.iter().filter_map(|group| group.role.as_ref()) {
+            self.stored.extend(role.launcher.clone());
+        }
     }
 
     /// Lists all launchers, sorted by name. A user's launcher shadows a built-in one of the same name.
@@ -150,6 +170,9 @@ impl LauncherRegistry {
         directory: &Path,
         files: &dyn SubmitterFiles,
     ) -> Result<LauncherFile, ValidationError> {
+        if let Some(template) = self.stored.iter().find(|template| template.name == name) {
+            return Ok(LauncherFile::from_template(template.clone()));
+        }
         let source = self.find_source(name, directory, files)?;
         LauncherFile::parse(&source.name, &source.text).map_err(|error| {
             let file = source.file.map(|file| file.display().to_string());

@@ -20,6 +20,7 @@ use toml::de::DeValue;
 pub use keys::SiteEntry;
 pub use output::{SiteChange, changes, flag_text, write};
 pub use units::amounts_value;
+pub(crate) use units::memory_value;
 
 const MAX_SHOWN_ERRORS: usize = 100;
 const UNKNOWN_LINE: u64 = 0;

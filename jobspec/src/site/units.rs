@@ -105,7 +105,7 @@ pub(super) fn parse_memory(text: &str) -> Result<u64, SettingError> {
     parse_base_unit(text, "B").map_or_else(|| memory_bytes(text), Ok)
 }
 
-pub(super) fn memory_value(bytes: u64) -> Value {
+pub(crate) fn memory_value(bytes: u64) -> Value {
     let (unit, name) = MEMORY_UNITS
         .into_iter()
         .find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit))

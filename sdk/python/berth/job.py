@@ -94,6 +94,14 @@ class Job(str):
         """Cancelling a finished job changes nothing."""
         self._command.text("cancel", self)
 
+    def pause(self) -> None:
+        """Stops it at a checkpoint and frees its GPUs, until `resume`."""
+        self._command.text("pause", self)
+
+    def resume(self) -> None:
+        """Lets a paused job continue."""
+        self._command.text("resume", self)
+
     def scale(self, least: int, most: int | None = None) -> None:
         """Changes its workers, or a service's replicas."""
         self._command.text("scale", self, str(least) if most is None else f"{least}-{most}")

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use berth_cli_shared::values::resolve_nodes;
 use berth_client::change;
 use berth_client::lookup::{find, parse_elements, resolve_id};
-use berth_client::rerun::{RerunOptions, resubmit};
+use berth_client::rerun::{RerunOptions, rerun_spec, submit_as_owner};
 use berth_client::{Client, Error};
 use berth_job::summary::{display_id, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
@@ -18,7 +18,7 @@ use berth_types::{
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
-use crate::args::{CancelArgs, JobIdsArgs, ScaleArgs, UpdateArgs};
+use crate::args::{CancelArgs, JobIdsArgs, RequeueCommand, ScaleArgs, UpdateArgs};
 use crate::commands::batch::BatchReport;
 use crate::console::confirm;
 use crate::context::CommandContext;
@@ -26,27 +26,30 @@ use crate::failure::{CliError, CliResult};
 
 const CANCEL_CONCURRENCY: usize = 64;
 
-/// Where a finished job starts if it is requeued.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RestartFrom {
-    Checkpoint,
-    Scratch,
-}
-
-/// `berth requeue`.
-pub(crate) async fn requeue(
-    context: &CommandContext,
-    jobs: JobIdsArgs,
-    hold: bool,
-    fresh: bool,
-) -> CliResult {
-    let restart_from = if fresh {
-        RestartFrom::Scratch
-    } else {
-        RestartFrom::Checkpoint
-    };
-    let changes = vec![change::requeue(hold); jobs.ids.len()];
-    change_each(context, &jobs.ids, changes, restart_from).await
+/// `berth requeue`, `berth pause` and `berth resume`.
+pub(crate) async fn requeue(context: &CommandContext, command: RequeueCommand) -> CliResult {
+    match command {
+        RequeueCommand::Pause(jobs) => {
+            apply(context, &jobs.ids, change::requeue(/* hold */ true)).await
+        }
+        RequeueCommand::Resume(jobs) => apply(context, &jobs.ids, change::release()).await,
+        RequeueCommand::Suspend { ids } => Err(CliError::usage(
+            "Berth freezes no processes, since they would keep their GPUs",
+            format!(
+                "`berth pause {}` stops a job at a checkpoint, until `berth resume`",
+                ids.first().map_or("ID", String::as_str)
+            ),
+        )),
+        RequeueCommand::Requeue(args) => {
+            let changes = vec![change::requeue(args.hold); args.jobs.ids.len()];
+            let rerun = RerunOptions {
+                held: args.hold,
+                fresh: args.fresh,
+                overrides: &args.set,
+            };
+            change_each(context, &args.jobs.ids, changes, Some(rerun)).await
+        }
+    }
 }
 
 /// `berth hold`.
@@ -66,7 +69,7 @@ pub(crate) async fn hold(
 /// Applies the same change to each job, as `berth release` does.
 pub(crate) async fn apply(context: &CommandContext, ids: &[String], change: Change) -> CliResult {
     let changes = vec![change; ids.len()];
-    change_each(context, ids, changes, RestartFrom::Checkpoint).await
+    change_each(context, ids, changes, None).await
 }
 
 /// Applies each job's change, continuing after errors. Exits with the code of the last error.
@@ -74,11 +77,11 @@ async fn change_each(
     context: &CommandContext,
     ids: &[String],
     changes: Vec<Change>,
-    restart_from: RestartFrom,
+    rerun: Option<RerunOptions<'_>>,
 ) -> CliResult {
     let client = context.client()?;
     let user = context.user();
-    let fresh = restart_from == RestartFrom::Scratch;
+    let needs_end = rerun.is_some_and(|rerun| rerun.differs());
     let mut report = BatchReport::new(context.printer);
     let mut resubmitted = BTreeMap::new();
     for (text, change) in ids.iter().zip(changes) {
@@ -87,18 +90,22 @@ async fn change_each(
                 Some((id, _)) => id,
                 None => resolve_id(&client, text).await?,
             };
-            if fresh && !client.job(id).await?.state.is_final() {
+            if needs_end && !client.job(id).await?.state.is_final() {
+                let option = if rerun.is_some_and(|rerun| rerun.fresh) {
+                    "--fresh"
+                } else {
+                    "--set"
+                };
                 let message =
-                    format!("--fresh is for jobs that have ended, and job {text} has not");
-                return Err(CliError::usage(message, "cancel it first, or drop --fresh"));
+                    format!("{option} is for jobs that have ended, and job {text} has not");
+                return Err(CliError::usage(
+                    message,
+                    format!("cancel it first, or drop {option}"),
+                ));
             }
-            match (client.change(id, change.clone(), &user).await, &change) {
+            match (client.change(id, change, &user).await, rerun) {
                 // A finished job cannot be requeued, so it is submitted again under a new id.
-                (Err(Error::Api(error)), Change::Requeue(options))
-                    if error.reason == "JOB_FINISHED" =>
-                {
-                    let held = options.hold;
-                    let rerun = RerunOptions { held, fresh };
+                (Err(Error::Api(error)), Some(rerun)) if error.reason == "JOB_FINISHED" => {
                     resubmit_finished(&client, id, rerun, &mut resubmitted).await
                 }
                 (result, _) => Ok((id, result?)),
@@ -114,11 +121,15 @@ async fn change_each(
 async fn resubmit_finished(
     client: &Client,
     id: JobId,
-    options: RerunOptions,
+    options: RerunOptions<'_>,
     resubmitted: &mut BTreeMap<JobId, JobId>,
 ) -> Result<(JobId, String), CliError> {
     let job = client.job(id).await?;
-    let (new_id, spec) = resubmit(client, &job, options, resubmitted).await?;
+    let mut spec = rerun_spec(client, &job, options, resubmitted).await?;
+    if !options.overrides.is_empty() {
+        spec = super::job_file::with_overrides(client, &spec, options).await?;
+    }
+    let new_id = submit_as_owner(client, id, &spec).await?;
     resubmitted.insert(id, new_id);
 
     let inherits = spec.checkpoint.inherits.as_ref();
@@ -140,8 +151,10 @@ async fn resubmit_finished(
         None => format!("job {new_id}"),
     };
     let files = match super::upload::for_job(&job.spec) {
-        Some(_) => "; it reuses the original upload (`berth submit` uploads the current files)",
-        None => "",
+        Some(_) if !options.sets("upload") => {
+            "; it reuses the original upload (`berth submit` uploads the current files)"
+        }
+        _ => "",
     };
     let text = format!(
         "job {} had ended, and {resume_text} as {new_label}{files}",
@@ -238,7 +251,7 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
         }
         changes.push(Change::from(&update));
     }
-    change_each(context, &args.ids, changes, RestartFrom::Checkpoint).await
+    change_each(context, &args.ids, changes, None).await
 }
 
 /// `berth time-limit`.

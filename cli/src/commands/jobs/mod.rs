@@ -7,6 +7,7 @@ mod environment;
 pub(super) mod fetch;
 pub(super) mod forward;
 mod input;
+pub(super) mod job_file;
 pub(super) mod launchers;
 pub(super) mod list;
 pub(super) mod logs;

@@ -18,6 +18,9 @@ pub(super) fn change_result_text(state: &State, job: &Job, change: &JobChange) -
         JobChange::Requeue { hold: false } if job.kind() == JobKind::Service => {
             format!("the replicas of service {id} are replaced")
         }
+        JobChange::Requeue { hold: true } if job.kind() == JobKind::Service => {
+            format!("service {id} runs no replicas until it is resumed")
+        }
         JobChange::Hold if job.attempt.is_some() => {
             format!("job {id} keeps running, and is held if it is requeued")
         }

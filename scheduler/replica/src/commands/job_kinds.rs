@@ -1,6 +1,7 @@
 //! Rejects operations that a job's kind does not support.
 
 use berth_api::Request;
+use berth_state::command::RELEASE_0_5;
 use berth_state::{Job, JobKind, State};
 use berth_types::{ApiError, ErrorKind, JobChange};
 
@@ -11,7 +12,7 @@ pub(super) fn unsupported_error(state: &State, request: &Request) -> Option<ApiE
         Request::Cancel { job, .. } => cancel_error(state.job(*job)?),
         Request::Scale { job, .. } => scale_error(state.job(*job)?),
         Request::ChangeJob { job, change, .. } => {
-            change_error(state.job(*job)?, change.unprivileged())
+            change_error(state, state.job(*job)?, change.unprivileged())
         }
         _ => None,
     }
@@ -61,7 +62,7 @@ fn scale_error(job: &Job) -> Option<ApiError> {
     }
 }
 
-fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
+fn change_error(state: &State, job: &Job, change: &JobChange) -> Option<ApiError> {
     match job.kind() {
         JobKind::Command
         | JobKind::CommandArray
@@ -70,7 +71,11 @@ fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
         | JobKind::Allocation
         | JobKind::Replica => None,
         JobKind::Service => {
-            let is_hold = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
+            let is_hold = match change {
+                JobChange::Hold => true,
+                JobChange::Requeue { hold: true } => state.cluster_version < RELEASE_0_5,
+                _ => false,
+            };
             let is_active = job.service.as_ref()?.start_order.is_some();
             if !is_hold || !is_active {
                 return None;

@@ -171,9 +171,9 @@ fn operations(job: JobId) -> [OperationCase; 9] {
             is_requeued,
         ),
         (
-            "`berth requeue --hold`",
+            "`berth pause`, `berth requeue --hold`",
             change(JobChange::Requeue { hold: true }),
-            |cluster, job| job.hold.is_some() && is_requeued(cluster, job),
+            is_paused,
         ),
         ("`berth scale`", scale_request(job, 2), is_scaled),
         ("`berth time-limit`", change(limit), has_limit),
@@ -205,6 +205,13 @@ fn owner<'a>(cluster: &'a ReplicaCluster, job: &'a Job) -> &'a Job {
 
 fn is_held(cluster: &ReplicaCluster, job: &Job) -> bool {
     owner(cluster, job).hold.is_some()
+}
+
+fn is_paused(cluster: &ReplicaCluster, job: &Job) -> bool {
+    match &owner(cluster, job).service {
+        Some(service) if service.paused_replicas.is_some() => service.desired == 0,
+        _ => job.hold.is_some() && is_requeued(cluster, job),
+    }
 }
 
 fn is_moved(cluster: &ReplicaCluster, job: &Job) -> bool {
@@ -331,8 +338,12 @@ fn check_operation(
     for leaf in leaves {
         let after = cluster.state().job(leaf.id);
         let is_cancel = matches!(request, Request::Cancel { .. });
+        let is_stopped = || leaf.replica.is_some() && is_paused(&cluster, leaf);
         assert!(
-            after.map_or(is_cancel, |job| has_effect(&cluster, job)),
+            after.map_or_else(
+                || is_cancel || is_stopped(),
+                |job| has_effect(&cluster, job)
+            ),
             "{case} has no effect: {after:?}"
         );
     }

@@ -5,6 +5,7 @@
 mod adoption;
 mod coverage;
 mod keys;
+mod pause;
 mod reconcile;
 mod replicas;
 
@@ -166,6 +167,9 @@ impl Transition<'_> {
         }
 
         self.change_spec(id, Arc::new(spec));
+        if let Some(status) = self.service_mut(id) {
+            status.paused_replicas = None;
+        }
         self.job_event("job.scaled", id, &text);
         self.set_replicas(id, desired, "its range was changed")?;
         // The old version still carries the load, and the count means the same for replicas of the same size.

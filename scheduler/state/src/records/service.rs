@@ -44,6 +44,9 @@ pub struct ServiceStatus {
     /// Why a replica was last restarted.
     #[serde(default)]
     pub last_restart_cause: String,
+    /// The range of replicas before a pause scaled it to zero.
+    #[serde(default)]
+    pub paused_replicas: Option<std::ops::RangeInclusive<u32>>,
 }
 
 /// The status of a job that is a replica of a service.

@@ -3,6 +3,7 @@
 mod compound_jobs;
 mod deadlines;
 mod habits;
+mod reruns;
 mod smoke;
 mod written;
 

@@ -533,7 +533,7 @@ fn copies_of_one_backup_terminate_only_their_own_orphans() {
     for _ in 0..2 {
         cloud.cluster.provider_calls.clear();
         cloud.cluster.restart_from(&backup, 3);
-        cloud.advance(LISTING_MS);
+        cloud.advance(LEADER_GRACE_MS + LISTING_MS);
         cloud.plan(request(OnDemand, 1));
     }
     assert_eq!(cloud.running(), 2);

@@ -44,6 +44,9 @@ impl Transition<'_> {
         if !is_step_change {
             self.reject_if_orphan(job)?;
         }
+        if let Some(result) = self.pause_or_resume_service(job, &command.change, user) {
+            return result;
+        }
         match &command.change {
             JobChange::Hold => self.hold_job(job, user),
             JobChange::Release => self.release_job(job, user),
