@@ -296,7 +296,10 @@ ENVIRONMENTS = for name in $(1); do $(PYTHON) tests/frameworks/environment.py $$
 
 download-install download-published download-traces: ;
 
-download-system download-upgrade:
+download-system: download-upgrade
+	@$(NEED); need ssh 'apt-get install openssh-client'; need rsync 'apt-get install rsync'
+
+download-upgrade:
 	@$(call ENVIRONMENTS,grpc notebook)
 
 download-packages: prometheus

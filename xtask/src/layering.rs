@@ -54,6 +54,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("berth-tls", &["berth-proto", "berth-host", "berth-types"]),
     ("berth-object-store", &["berth-host", "berth-types"]),
     ("berth-ec2", &["berth-object-store", "berth-types"]),
+    ("berth-ssh", &["berth-host"]),
     ("berth-raft", &[]),
     ("berth-raft-store", &["berth-raft", "berth-host"]),
     ("berth-state", &["berth-types", "berth-codec"]),

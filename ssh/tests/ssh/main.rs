@@ -1,0 +1,5 @@
+//! Tests of the SSH server.
+
+#![cfg(test)]
+
+mod openssh;
