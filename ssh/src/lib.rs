@@ -3,7 +3,7 @@
 //! Sessions get this process's account, variables and directory. Must not know the cluster, or how the stream arrives.
 //!
 //! # Invariants
-//! - Whoever has the stream is admitted, so it must never come from a listening socket.
+//! - Whoever has the stream is admitted, so the caller must have checked who that is.
 //! - A channel's data waits in its own window, so a slow reader holds up no other channel.
 //! - A closed channel or connection hangs up terminals and closes pipes, and kills nothing.
 //! - Forwarded ports listen on loopback, and forwarded sockets are private to the account.
