@@ -17,6 +17,7 @@ mod restore;
 mod sbatch;
 mod service;
 mod site;
+mod ssh;
 mod update;
 mod watch;
 
@@ -48,6 +49,7 @@ pub(crate) use service::{GatewayArgs, KeyAction, KeyArgs};
 pub(crate) use site::{
     ConfigAction, QosAction, SiteCommand, SiteFileArgs, TeamAction, TeamSetArgs,
 };
+pub(crate) use ssh::{NewJobArgs, SshArgs};
 pub(crate) use update::UpdateArgs;
 pub(crate) use values::{is_unlimited, parse_time_limit, saturating_millis};
 pub(crate) use watch::{DemoArgs, NotifyAction, WaitArgs};
@@ -129,14 +131,8 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "ledger")]
         file: bool,
     },
-    /// Open a shell or run a command in a running job
-    ///
-    /// It has the job's files, environment and GPUs.
-    #[command(visible_alias = "exec")]
-    Shell(ShellArgs),
-    /// Forward a local port to a job, for Jupyter or TensorBoard
-    #[command(visible_alias = "port-forward")]
-    Forward(ForwardArgs),
+    #[command(flatten)]
+    Connect(ConnectCommand),
     /// List the framework launchers, such as torchrun and ray
     Launchers {
         /// What to do instead
@@ -361,6 +357,22 @@ pub(crate) enum Command {
     ExitCodes,
 }
 
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConnectCommand {
+    /// Open a shell or run a command in a running job
+    ///
+    /// It has the job's files, environment and GPUs.
+    #[command(visible_alias = "exec")]
+    Shell(ShellArgs),
+    /// Start or find a job, and connect to it with ssh
+    ///
+    /// The job gets a host name for ssh, rsync, sftp and VS Code.
+    Ssh(Box<SshArgs>),
+    /// Forward a local port to a job, for Jupyter or TensorBoard
+    #[command(visible_alias = "port-forward")]
+    Forward(ForwardArgs),
+}
+
 /// `berth submit`.
 #[derive(Debug, Args)]
 pub(crate) struct SubmitArgs {
@@ -394,7 +406,7 @@ pub(crate) struct SubmitArgs {
 }
 
 /// `berth run`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct RunArgs {
     /// Name of the job [default: the program's]
     #[arg(long)]

@@ -42,7 +42,7 @@ enum CompletionKind {
 fn argument_kind(command: &str, argument: &str) -> Option<CompletionKind> {
     Some(match (command, argument) {
         ("cancel" | "pause" | "resume" | "hold" | "release" | "requeue" | "update", "ids")
-        | ("scale" | "limit" | "shell" | "forward", "id") => CompletionKind::UnfinishedJob,
+        | ("scale" | "limit" | "shell" | "ssh" | "forward", "id") => CompletionKind::UnfinishedJob,
         ("job" | "logs" | "fetch" | "why" | "workflow", "id") | ("events" | "explain", "job") => {
             CompletionKind::Job
         }

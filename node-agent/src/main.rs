@@ -117,6 +117,10 @@ enum Command {
     },
     /// Hold a program beside a task, or a task at a terminal; started by the keeper.
     Step(step::StepHostOptions),
+    /// Carry an ssh connection to the task's server; started by `step`.
+    SshRelay,
+    /// Serve a task's ssh connections; started by `ssh-relay`.
+    SshServer,
     /// Read the GPUs through NVIDIA's library or AMD's files, and print lines of JSON; started by the agent.
     NvmlProbe {
         /// Time between two readings.
@@ -195,6 +199,8 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Doctor { gpus, offered, .. }) => doctor::run(gpus, offered)?,
         Some(Command::Input { listen: true }) => step::input::listen()?,
         Some(Command::Input { listen: false }) => step::input::serve()?,
+        Some(Command::SshRelay) => step::ssh::relay()?,
+        Some(Command::SshServer) => step::ssh::serve()?,
         Some(Command::Step(options)) => return Ok(step::run(&options)?),
         Some(Command::NvmlProbe {
             interval,

@@ -183,13 +183,21 @@ impl MasterContext {
         let Some(leaf) = caller.filter(|leaf| leaf.identity.role == AccessRole::Submitter) else {
             return Ok(());
         };
+        self.require_owner(leaf, job, action).await
+    }
+
+    /// Refuses everybody but the job's owner, whatever their role.
+    async fn require_owner(&self, leaf: &LeafCert, job: JobId, action: &str) -> Result<(), Status> {
         let name = &leaf.identity.name;
         match self.call(Request::GetJob { job }).await {
             Ok(ApiResponse::Job(view)) if view.spec.user == *name => Ok(()),
             Ok(ApiResponse::Job(view)) => {
                 let owner = &view.spec.user;
                 let message = format!("job {job} is {owner}'s: {name} may not {action}");
-                let hint = format!("ask {owner} or an admin");
+                let hint = match leaf.identity.role {
+                    AccessRole::Admin => format!("ask {owner}"),
+                    _ => format!("ask {owner} or an admin"),
+                };
                 Err(to_status(&access::denied("NOT_OWNER", message, hint)))
             }
             Ok(ApiResponse::Error(error)) | Err(error) => Err(to_status(&error)),

@@ -20,10 +20,10 @@ LOGIN = base64.b64encode(b"ada:open sesame").decode()
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 
 
-def root_file_system(root):
+def root_file_system(root: Path, *more_programs: str) -> Path:
     for name in ("bin", "etc", "tmp", "proc", "sys", "dev"):
         (root / name).mkdir(parents=True)
-    for name in ("sh", "id", "echo", "cat", "sleep", "head", "tty", "perl", "mkdir", "sha256sum"):
+    for name in ("sh", "id", "echo", "cat", "sleep", "head", "tty", "perl", "mkdir", "sha256sum", *more_programs):
         program = shutil.copy(shutil.which(name), root / "bin")
         for library in re.findall(r"/\S+", subprocess.check_output(["ldd", program], text=True)):
             (root / library[1:]).parent.mkdir(parents=True, exist_ok=True)

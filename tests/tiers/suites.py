@@ -59,6 +59,8 @@ SUITES = (
             "node-agent/src/keeper/",
             "security/accounts/",
             "tests/people/",
+            "cli/src/commands/jobs/ssh/",
+            "node-agent/src/step/ssh.rs",
             "tests/systemd/",
             "tests/tests/system/packages/",
             "xtask/src/packages.rs",

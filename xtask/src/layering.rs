@@ -169,6 +169,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "berth-agent",
         &[
             "berth-api",
+            "berth-ssh",
             "berth-agent-protocol",
             "berth-step",
             "berth-accounts",
@@ -250,6 +251,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "berth-cli",
         &[
             "berth-api",
+            "berth-ssh",
             "berth-agent-protocol",
             "berth-client",
             "berth-cli-shared",

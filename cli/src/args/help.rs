@@ -7,7 +7,7 @@ use super::Cli;
 /// Headings of `berth --help`, each with the names of its commands.
 #[rustfmt::skip]
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Run jobs", &["submit", "run", "validate", "shell", "forward", "wait", "fetch", "secret", "launchers"]),
+    ("Run jobs", &["submit", "run", "validate", "shell", "ssh", "forward", "wait", "fetch", "secret", "launchers"]),
     ("Inspect jobs", &["jobs", "job", "logs", "why", "metrics", "workflow", "notify"]),
     ("Control jobs", &["cancel", "pause", "resume", "hold", "release", "requeue", "scale", "limit", "time-limit", "update"]),
     ("Serve models", &["services", "key", "gateway"]),

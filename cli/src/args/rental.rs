@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct RentalArgs {
     /// Allow spot nodes, which the cloud may reclaim
     #[arg(long)]

@@ -206,7 +206,7 @@ pub(crate) struct SiteFileArgs {
     pub(crate) prune: bool,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct AccountingArgs {
     /// Team to charge [default: your default team]
     #[arg(long)]

@@ -18,7 +18,7 @@ use self::jobs::{
 };
 use self::local::{cluster, help};
 use self::nodes::{drain, node, pools};
-use crate::args::{Cli, Command};
+use crate::args::{Cli, Command, ConnectCommand};
 use crate::bench;
 use crate::context::CommandContext;
 use crate::failure::CliResult;
@@ -37,8 +37,7 @@ async fn dispatch(context: &CommandContext, command: Command) -> CliResult {
     match command {
         Command::Submit(args) => submit::submit(context, args).await,
         Command::Run(args) => steps::run(context, args).await,
-        Command::Shell(args) => steps::shell(context, args).await,
-        Command::Forward(args) => forward::run(context, &args).await,
+        Command::Connect(command) => connect(context, command).await,
         Command::Rsh { args } => rsh::run(context, &args).await,
         Command::Pmi => pmi::serve(),
         Command::GuardStep => crate::step::guard::serve(context).await,
@@ -101,5 +100,13 @@ async fn dispatch(context: &CommandContext, command: Command) -> CliResult {
         Command::Schema => help::schema(),
         Command::Completion { shell } => help::completion(shell),
         Command::ExitCodes => help::exit_codes(),
+    }
+}
+
+async fn connect(context: &CommandContext, command: ConnectCommand) -> CliResult {
+    match command {
+        ConnectCommand::Shell(args) => steps::shell(context, args).await,
+        ConnectCommand::Ssh(args) => jobs::ssh::run(context, *args).await,
+        ConnectCommand::Forward(args) => forward::run(context, &args).await,
     }
 }

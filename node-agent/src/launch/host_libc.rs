@@ -32,6 +32,28 @@ pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
         .collect()
 }
 
+/// Adds the mounts with which the agent's binary runs in any image, and returns the command that starts it there.
+pub(crate) fn mount_agent(program: &Path, mounts: &mut Vec<BindMount>) -> Vec<String> {
+    let target = format!("{CONTAINER_BIN_DIR}/berth-agent");
+    mounts.push(BindMount {
+        source: program.display().to_string(),
+        target: target.clone(),
+        read_only: true,
+    });
+    if cfg!(target_feature = "crt-static") {
+        return vec![target];
+    }
+    // Under this name, signals that are meant for the job's programs pass it by.
+    let loader = format!("{}/berth-agent", library_dir());
+    for mut mount in library_mounts(program) {
+        if mount.target == loader_path() {
+            mount.target.clone_from(&loader);
+        }
+        mounts.push(mount);
+    }
+    vec![loader, "--library-path".to_owned(), library_dir(), target]
+}
+
 /// Parses a line in the format of `ldd`: `NAME => FILE (ADDRESS)` for a library, or `FILE (ADDRESS)` for the loader.
 fn mount_for_line(line: &str) -> Option<BindMount> {
     let (source, target) = match line.split_whitespace().collect::<Vec<_>>()[..] {

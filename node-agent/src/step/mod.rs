@@ -18,6 +18,7 @@ mod pipe_readers;
 mod program;
 mod rank_env;
 mod serve;
+pub mod ssh;
 
 use std::io;
 use std::path::PathBuf;

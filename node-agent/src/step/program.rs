@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use berth_agent_protocol::step::SSH_COMMAND;
 use berth_host::terminal;
 use berth_proto::step::CHUNK_BYTES;
 use berth_proto::v1::{Begin, TerminalSize};
@@ -77,7 +78,12 @@ impl ProgramSpec {
         };
 
         let mut command = begin.command;
-        if let Ok(container_json) = std::env::var(container::CONTAINER_VARIABLE) {
+        if command == [SSH_COMMAND] {
+            // The relay stays outside the container, and starts the server in it.
+            let agent =
+                std::env::current_exe().map_err(|error| (NOT_EXECUTABLE, error.to_string()))?;
+            command = vec![agent.display().to_string(), "ssh-relay".to_owned()];
+        } else if let Ok(container_json) = std::env::var(container::CONTAINER_VARIABLE) {
             let image: ContainerSpec = serde_json::from_str(&container_json)
                 .map_err(|e| (NOT_EXECUTABLE, format!("its container is not known: {e}")))?;
             if command.is_empty() {

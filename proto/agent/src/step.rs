@@ -14,6 +14,11 @@ pub const DEADLINE_VARIABLE: &str = "BERTH_STEP_DEADLINE";
 /// The file beside `BERTH_SOCKET` with the leader's address. The agent keeps rewriting it while it has a leader.
 pub const LEADER_FILE: &str = "leader";
 
+/// The command of a step that carries an ssh connection. An older host reports that there is no such program.
+pub const SSH_COMMAND: &str = "berth-ssh-connection";
+/// The input of such a step begins with the seed of the host key, which is thus in no argument, log or record.
+pub const SSH_SEED_BYTES: usize = 32;
+
 /// A message from the caller. `B` describes the program to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToStepHost<B> {

@@ -11,7 +11,7 @@ use berth_proto::v1::attach_request::Kind as AttachKind;
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::master_message::Kind;
 use berth_proto::v1::{self, PipeError};
-use berth_types::{Epoch, ErrorKind, JobId, Rank, TaskKey};
+use berth_types::{AccessRole, Epoch, ErrorKind, JobId, Rank, TaskKey};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -42,13 +42,24 @@ pub(super) async fn attach(
         return Err(no_target("the first message names no target"));
     };
     let job = JobId(to.job);
+    let is_ssh = matches!(&to.target, Some(Target::Step(step)) if step.owner_only);
     crate::audit::set_action(|| match to.target {
         Some(Target::Port(port)) => format!("port {port}"),
+        _ if is_ssh => "ssh".to_owned(),
         _ => "step".to_owned(),
     });
-    shared
-        .check_owner(caller.as_deref(), job, "work in it")
-        .await?;
+    let action = if is_ssh {
+        "connect to it with ssh"
+    } else {
+        "work in it"
+    };
+    shared.check_owner(caller.as_deref(), job, action).await?;
+    if is_ssh
+        && let Some(leaf) = caller.as_deref()
+        && leaf.identity.role == AccessRole::Admin
+    {
+        shared.require_owner(leaf, job, action).await?;
+    }
 
     if let Some(leader) = forward_to {
         let first = v1::AttachRequest {

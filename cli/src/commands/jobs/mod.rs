@@ -16,6 +16,7 @@ mod outcome;
 pub(super) mod read;
 pub(super) mod secrets;
 mod shared_checkpoints;
+pub(super) mod ssh;
 pub(super) mod steps;
 pub(super) mod submit;
 pub(super) mod validate;

@@ -129,7 +129,7 @@ async fn wait_for_all(
     Ok(code)
 }
 
-fn print_submit_warning(client: &Client) {
+pub(super) fn print_submit_warning(client: &Client) {
     if let Some(warning) = client.submit_warning() {
         note(&format!("warning: {warning}"));
     }
@@ -261,16 +261,28 @@ pub(crate) async fn spec_from_command(
         &args.rental.overrides(&args.set),
         COMMAND_LINE,
         (name.unwrap_or("run").to_owned(), None),
-        directory.clone(),
+        directory,
     )?;
     let WorkflowJob { spec, after, .. } = workflow.jobs.remove(0);
     let mut spec = Arc::unwrap_or_clone(spec);
-    args.accounting.apply(&mut spec);
-    inherit_submitter_context(&mut spec, &directory);
-    resolve_in_job(client, &mut spec).await?;
-    upload::send(client, [&mut spec], args.yes).await?;
-    environment::warn_of_missing([&spec]);
+    complete_spec(client, &mut spec, &args).await?;
     Ok((spec, after))
+}
+
+/// Adds what a job takes from its submitter, and sends its upload.
+pub(super) async fn complete_spec(
+    client: &Client,
+    spec: &mut JobSpec,
+    args: &RunArgs,
+) -> Result<(), CliError> {
+    args.accounting.apply(spec);
+    if spec.batch.is_none() {
+        inherit_submitter_context(spec, &current_dir()?);
+    }
+    resolve_in_job(client, spec).await?;
+    upload::send(client, [&mut *spec], args.yes).await?;
+    environment::warn_of_missing([&*spec]);
+    Ok(())
 }
 
 /// Builds a job from job-file keys, as `berth run` would in the current directory.
