@@ -29,6 +29,7 @@ pub mod overview_cache;
 pub mod rerun;
 pub mod root_cause;
 mod submit;
+mod submit_batch;
 #[cfg(test)]
 mod tests;
 mod unary;

@@ -25,7 +25,10 @@ const FIRST_RELEASE_VERSION: u32 = 4;
 
 /// The errors for a request that states its required version: the master does not know that form, or cannot confirm the
 /// version.
-const VERSION_REJECTIONS: [&str; 2] = ["MALFORMED_REQUEST", "CLUSTER_NOT_UPGRADED"];
+pub(crate) const VERSION_REJECTIONS: [&str; 2] = ["MALFORMED_REQUEST", "CLUSTER_NOT_UPGRADED"];
+
+/// The errors for a key whose timestamp is far from the cluster's clock.
+pub(crate) const CLOCK_REJECTIONS: [&str; 2] = ["KEY_EXPIRED", "KEY_FROM_FUTURE"];
 
 /// A smaller skew against the cluster's clock does not explain a rejected key.
 const MIN_CLOCK_SKEW_MS: u64 = 60_000;
@@ -47,6 +50,15 @@ fn downgrade_spec(spec: &mut JobSpec) {
         env_vars::set_public_vars(&origin, &spec.work_dir, None, &mut spec.env);
         env_vars::set_legacy_stdin_vars(&origin, &mut spec.env);
     }
+}
+
+pub(crate) fn required_version(spec: &JobSpec) -> u32 {
+    let version = spec.min_cluster_version();
+    if berth_template::needs_full_expansion(spec) {
+        // Older masters would expand the job's placeholders wrongly.
+        return version.max(RELEASE_0_3);
+    }
+    version
 }
 
 impl Client {
@@ -76,12 +88,7 @@ impl Client {
             {
                 downgrade_spec(spec.to_mut());
             }
-            let mut required = spec.min_cluster_version();
-            if berth_template::needs_full_expansion(&spec) {
-                // Older masters would expand the job's placeholders wrongly.
-                required = required.max(RELEASE_0_3);
-            }
-            self.require_version(required).await?;
+            self.require_version(required_version(&spec)).await?;
             self.send_submit(v1::SubmitRequest::new(key.as_u128(), &spec))
                 .await
         })
@@ -93,7 +100,7 @@ impl Client {
         Ok((JobId(response.job), response.duplicate))
     }
 
-    fn keep_warning(&self, warning: &str) {
+    pub(crate) fn keep_warning(&self, warning: &str) {
         if !warning.is_empty() {
             self.submit_warning.get_or_init(|| warning.to_owned());
         }
@@ -106,8 +113,10 @@ impl Client {
 
     /// Like [`Self::submit`], under a new key.
     pub async fn submit_new(&self, spec: &JobSpec) -> Result<(JobId, bool), Error> {
-        self.with_new_key(async |key| self.submit(key, spec).await)
-            .await
+        self.with_new_key(uuid::Uuid::now_v7(), async |key| {
+            self.submit(key, spec).await
+        })
+        .await
     }
 
     /// Submits all jobs of a workflow or none, idempotently under `key`, by default a new one.
@@ -119,7 +128,7 @@ impl Client {
         let submit = async |key| self.submit_workflow_with_key(key, workflow).await;
         match key {
             Some(key) => submit(key).await,
-            None => self.with_new_key(submit).await,
+            None => self.with_new_key(uuid::Uuid::now_v7(), submit).await,
         }
     }
 
@@ -188,15 +197,15 @@ impl Client {
         Err(ApiError::new(kind, "CLUSTER_NOT_UPGRADED", message, hint).into())
     }
 
-    /// Submits under a new key. If the masters reject it because the local clock is skewed, retries with a key from the
-    /// cluster's clock.
+    /// Submits under a key from the local clock. If the masters reject it because that clock is skewed, retries with a
+    /// key from the cluster's clock.
     pub(crate) async fn with_new_key<T>(
         &self,
+        key: uuid::Uuid,
         submit: impl AsyncFn(uuid::Uuid) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let response = submit(uuid::Uuid::now_v7()).await;
-        let is_clock_error =
-            |e: &ApiError| ["KEY_EXPIRED", "KEY_FROM_FUTURE"].contains(&e.reason.as_str());
+        let response = submit(key).await;
+        let is_clock_error = |e: &ApiError| CLOCK_REJECTIONS.contains(&e.reason.as_str());
         if !matches!(&response, Err(Error::Api(error)) if is_clock_error(error)) {
             return response;
         }

@@ -286,3 +286,16 @@ async fn client_without_masters_returns_an_error() {
     let client = Client::new(Vec::new(), Duration::from_secs(1));
     assert!(matches!(client.status().await, Err(Error::Invalid { .. })));
 }
+
+#[tokio::test]
+async fn batch_becomes_single_calls_at_an_older_master() {
+    for reason in ["UNIMPLEMENTED", "ROLE"] {
+        let jobs = RejectingJobs(Arc::new(Mutex::new(vec!["ALONE", "ALONE", reason])));
+        let address = serve_cluster(RELEASE_0_3, Some(jobs)).await;
+        let client = Client::new(vec![address], Duration::from_secs(10));
+        let specs = [JobSpec::default(), JobSpec::default()];
+        let results = client.submit_all(&specs).await.unwrap();
+        let reasons = results.into_iter().map(|result| result.unwrap_err().reason);
+        assert_eq!(reasons.collect::<Vec<_>>(), ["ALONE"; 2]);
+    }
+}

@@ -7,8 +7,6 @@ use std::time::{Duration, SystemTime};
 
 use berth_client::{Client, Error};
 use berth_pods::{ApiCall, Bridge, BridgeSettings, CallOutcome, ObjectKind};
-use berth_types::ErrorKind;
-use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -21,8 +19,6 @@ use crate::{RETRY_DELAY, with_hint};
 /// The interval between polls of the leader while there is work.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Concurrent submissions can share one flush of the Raft log.
-const MAX_CONCURRENT_SUBMISSIONS: usize = 64;
 const WATCH_QUEUE_CAPACITY: usize = 1_024;
 
 /// Runs the bridge. Returns only if one of its background tasks has died.
@@ -155,16 +151,11 @@ impl BridgeRunner {
             self.writes.spawn(Arc::clone(&self.writer).write(write));
         }
 
-        let calls = stream::iter(&decision.submissions)
-            .map(|spec| async move { (spec, berth.submit_pods(spec).await) });
-        let mut responses = calls.buffered(MAX_CONCURRENT_SUBMISSIONS);
-        while let Some((spec, response)) = responses.next().await {
-            match response {
+        let results = berth.submit_pods(&decision.submissions).await?;
+        for (spec, result) in decision.submissions.iter().zip(results) {
+            match result {
                 Ok(job) => tracing::debug!(%job, spec.name, spec.queue, "submitted"),
-                Err(Error::Api(error)) if error.kind != ErrorKind::Unavailable => {
-                    self.bridge.on_rejected(spec, &error)
-                }
-                Err(error) => return Err(error),
+                Err(error) => self.bridge.on_rejected(spec, &error),
             }
         }
         if decision.reports.is_empty() && decision.submissions.is_empty() {

@@ -29,6 +29,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// Largest message that a master accepts from clients and agents.
 pub const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The most jobs in one `SubmitBatch` call.
+pub const MAX_BATCH_JOBS: usize = 1_000;
 /// Largest message that a client, an agent or another master accepts from a master: a page of 1,000 large jobs.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Largest chunk of a streamed snapshot, backup or other large payload.

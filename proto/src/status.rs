@@ -9,6 +9,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::v1;
+use crate::v1::submit_result::Outcome;
 
 const TYPE_URL: &str = "type.googleapis.com/berth.v1.ErrorInfo";
 
@@ -54,7 +55,7 @@ fn error_kind(code: Code) -> ErrorKind {
     }
 }
 
-pub fn to_status(error: &ApiError) -> Status {
+fn error_info(error: &ApiError) -> v1::ErrorInfo {
     let fields = error
         .fields
         .iter()
@@ -64,15 +65,18 @@ pub fn to_status(error: &ApiError) -> Status {
             hint: hint.clone(),
         })
         .collect();
-    let info = v1::ErrorInfo {
+    v1::ErrorInfo {
         reason: error.reason.clone(),
         hint: error.hint.clone(),
         fields,
-    };
+    }
+}
+
+pub fn to_status(error: &ApiError) -> Status {
     let code = grpc_code(error.kind);
     let detail = prost_types::Any {
         type_url: TYPE_URL.to_owned(),
-        value: info.encode_to_vec(),
+        value: error_info(error).encode_to_vec(),
     };
     let status = RpcStatus {
         code: code as i32,
@@ -93,6 +97,10 @@ pub fn from_status(status: &Status) -> ApiError {
     let Some(info) = decode_error_info(status.details()) else {
         return generic_error(kind, status);
     };
+    api_error(kind, status.message().to_owned(), info)
+}
+
+fn api_error(kind: ErrorKind, message: String, info: v1::ErrorInfo) -> ApiError {
     let fields = info
         .fields
         .into_iter()
@@ -101,9 +109,40 @@ pub fn from_status(status: &Status) -> ApiError {
     ApiError {
         kind,
         reason: info.reason,
-        message: status.message().to_owned(),
+        message,
         hint: info.hint,
         fields,
+    }
+}
+
+impl v1::SubmitResult {
+    pub fn new(result: Result<v1::SubmitResponse, ApiError>) -> Self {
+        let outcome = match result {
+            Ok(response) => Outcome::Accepted(response),
+            Err(error) => Outcome::Error(v1::ErrorStatus {
+                code: grpc_code(error.kind) as i32,
+                info: Some(error_info(&error)),
+                message: error.message,
+            }),
+        };
+        Self {
+            outcome: Some(outcome),
+        }
+    }
+
+    pub fn into_result(self) -> Result<v1::SubmitResponse, ApiError> {
+        match self.outcome {
+            Some(Outcome::Accepted(response)) => Ok(response),
+            Some(Outcome::Error(error)) => {
+                let kind = error_kind(Code::from_i32(error.code));
+                Err(api_error(
+                    kind,
+                    error.message,
+                    error.info.unwrap_or_default(),
+                ))
+            }
+            None => Err(from_status(&Status::internal("a job has no result"))),
+        }
     }
 }
 
@@ -187,6 +226,8 @@ mod tests {
         ] {
             let error = error(kind);
             assert_eq!(from_status(&to_status(&error)), error);
+            let in_batch = v1::SubmitResult::new(Err(error.clone()));
+            assert_eq!(in_batch.into_result(), Err(error));
         }
     }
 

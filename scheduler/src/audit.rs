@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use axum::response::Response;
 use berth_api::Request;
 use berth_tls::{ConnectionInfo, LeafCert, PeerAuth};
-use berth_types::AccessRole;
+use berth_types::{AccessRole, ApiError, ErrorKind};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -66,6 +66,14 @@ tokio::task_local! {
 struct CallDetails {
     object: Option<String>,
     action: Option<String>,
+    /// The jobs of a batch, each of which gets a line in place of the call's.
+    items: Vec<BatchItem>,
+}
+
+struct BatchItem {
+    object: Option<String>,
+    result: &'static str,
+    reason: Option<String>,
 }
 
 fn lock(details: &Mutex<CallDetails>) -> MutexGuard<'_, CallDetails> {
@@ -85,6 +93,37 @@ pub(crate) fn set_object(object: impl FnOnce() -> Option<String>) {
 /// Records which action a multi-purpose call performs.
 pub(crate) fn set_action(action: impl FnOnce() -> String) {
     let _ = CALL_DETAILS.try_with(|details| lock(details).action = Some(action()));
+}
+
+/// Adds the next item of a batch, with the object that was set last.
+pub(crate) fn begin_item() {
+    let _ = CALL_DETAILS.try_with(|details| {
+        let mut details = lock(details);
+        let object = details.object.take();
+        details.items.push(BatchItem {
+            object,
+            result: "unanswered",
+            reason: None,
+        });
+    });
+}
+
+/// Records the result of a batch's item, and its object if one has been set since.
+pub(crate) fn end_item(index: usize, error: Option<&ApiError>) {
+    let _ = CALL_DETAILS.try_with(|details| {
+        let mut details = lock(details);
+        let object = details.object.take();
+        let item = &mut details.items[index];
+        if object.is_some() {
+            item.object = object;
+        }
+        item.result = match error.map(|error| error.kind) {
+            None => "granted",
+            Some(ErrorKind::PermissionDenied | ErrorKind::Unauthenticated) => "refused",
+            Some(_) => "failed",
+        };
+        item.reason = error.map(|error| error.reason.clone());
+    });
 }
 
 /// Derives the current call's object from its replica request.
@@ -164,13 +203,28 @@ impl Drop for AuditRecord<'_> {
         let mut details = lock(&self.details);
         self.fields["object"] = details.object.take().into();
         self.fields["action"] = details.action.take().into();
-        if self.audit.lines.try_send(self.fields.take()).is_err() {
-            self.audit.dropped.fetch_add(1, Ordering::Relaxed);
+        if details.items.is_empty() {
+            self.audit.write(self.fields.take());
+        }
+        for item in details.items.drain(..) {
+            let mut fields = self.fields.clone();
+            fields["object"] = item.object.into();
+            fields["result"] = item.result.into();
+            if let Some(reason) = item.reason {
+                fields["reason"] = reason.into();
+            }
+            self.audit.write(fields);
         }
     }
 }
 
 impl AuditLog {
+    fn write(&self, line: Value) {
+        if self.lines.try_send(line).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns `None` if no audit log is configured.
     pub(crate) fn open(config: &MasterConfig) -> Result<Option<Self>, StartError> {
         let Some(path) = config.users.audit_log.clone() else {

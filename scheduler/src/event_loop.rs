@@ -22,7 +22,7 @@ use tracing::{error, info, warn};
 
 use crate::clock::{ClockSkewLogger, SteadyClock};
 use crate::history::{self, HistoryTask};
-use crate::inbox::{CallReply, InboxMessage, InboxSender};
+use crate::inbox::{CallReply, ClientCall, InboxMessage, InboxSender};
 use crate::object_store;
 use crate::peers::{OutgoingMessage, PeerLinks};
 use crate::planning::PolicyThread;
@@ -190,11 +190,11 @@ impl EventLoop {
                 }
                 self.inputs.push(input);
             }
-            InboxMessage::Call { request, reply } => {
-                self.last_call_id += 1;
-                let id = self.last_call_id;
-                self.calls.insert(id, reply);
-                self.inputs.push(Input::Request { id, request });
+            InboxMessage::Call(call) => self.on_call(call),
+            InboxMessage::Calls(calls) => {
+                for call in calls {
+                    self.on_call(call);
+                }
             }
             InboxMessage::AgentConnected {
                 session,
@@ -234,6 +234,13 @@ impl EventLoop {
                 self.replica.step_down(&mut self.effects);
             }
         }
+    }
+
+    fn on_call(&mut self, ClientCall { request, reply }: ClientCall) {
+        self.last_call_id += 1;
+        let id = self.last_call_id;
+        self.calls.insert(id, reply);
+        self.inputs.push(Input::Request { id, request });
     }
 
     fn check_clocks(&mut self) {

@@ -29,11 +29,9 @@ pub(crate) enum InboxMessage {
     /// Asks for the learned policy's rollout with its artifacts' files, as far as this master has applied the log.
     ReadRollout(oneshot::Sender<Arc<PolicyRollout>>),
     Input(Input),
-    /// A client's call. The caller may be gone by the time of the reply.
-    Call {
-        request: Request,
-        reply: oneshot::Sender<CallReply>,
-    },
+    Call(ClientCall),
+    /// Calls that reach the replica in this order, in one step.
+    Calls(Vec<ClientCall>),
     /// The encoded response to a read that another master forwarded.
     PeerReadDone {
         to: MasterId,
@@ -51,6 +49,13 @@ pub(crate) enum InboxMessage {
     },
     /// Hand over leadership, then stop.
     Stop,
+}
+
+#[derive(Debug)]
+pub(crate) struct ClientCall {
+    pub(crate) request: Request,
+    /// The caller may be gone by the time of the reply.
+    pub(crate) reply: oneshot::Sender<CallReply>,
 }
 
 /// The event loop's reply: a finished response, or a confirmed read that is still to be computed.
@@ -105,8 +110,14 @@ impl InboxSender {
     /// Enqueues a call, and returns the channel for its reply.
     pub(crate) fn call(&self, request: Request) -> Result<oneshot::Receiver<CallReply>, ApiError> {
         let (reply, receiver) = oneshot::channel();
-        match self.0.try_send(InboxMessage::Call { request, reply }) {
-            Ok(()) => Ok(receiver),
+        self.send_or_refuse(InboxMessage::Call(ClientCall { request, reply }))?;
+        Ok(receiver)
+    }
+
+    /// Enqueues a message without waiting, or returns the error for the client.
+    pub(crate) fn send_or_refuse(&self, message: InboxMessage) -> Result<(), ApiError> {
+        match self.0.try_send(message) {
+            Ok(()) => Ok(()),
             Err(TrySendError::Full(_)) => Err(overloaded_error()),
             Err(TrySendError::Disconnected(_)) => Err(stopping_error()),
         }

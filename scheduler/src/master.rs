@@ -20,7 +20,7 @@ use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, broadcast, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, broadcast, oneshot, watch};
 use tokio::task;
 use tokio_stream::StreamExt;
 use tonic::service::Routes;
@@ -44,6 +44,7 @@ use crate::peers::{self, PeerLinks};
 use crate::planning::PolicyThread;
 use crate::provider::NodeProviders;
 use crate::readers::ReaderPools;
+use crate::service::submit_batch::MAX_SLICES_IN_FLIGHT;
 use crate::sessions::AgentSessions;
 use crate::shared::{LeaderStatus, MAX_WATCHER_LAG, MasterContext};
 use crate::submit_hook::SubmitHookRunner;
@@ -461,6 +462,7 @@ fn build_shared(
         stores: Arc::new(MasterStores::new()),
         hook: config.users.submit_hook.clone().map(SubmitHookRunner::new),
         groups: GroupResolver::new(config.users.sends_accounts.clone()),
+        batch_slices: Arc::new(Semaphore::new(MAX_SLICES_IN_FLIGHT)),
         has_caught_up: Arc::default(),
         chunk_store: Arc::new(ChunkStore::new(config)),
         transfers: Arc::default(),

@@ -6,6 +6,7 @@ mod agents;
 mod attach;
 pub(crate) mod auth;
 pub(crate) mod backup;
+mod batch_size;
 mod checkpoint_sources;
 mod cluster;
 mod deadline_warning;
@@ -21,6 +22,7 @@ mod notifications;
 mod peers;
 mod pods;
 pub(crate) mod policies;
+mod prepared_job;
 mod privacy;
 mod queues;
 mod script_payloads;
@@ -32,6 +34,7 @@ pub(crate) mod store_access;
 mod store_probes;
 mod stored_checkpoints;
 mod submission;
+pub(crate) mod submit_batch;
 mod uploads;
 mod views;
 mod watch;
@@ -43,7 +46,7 @@ use axum::middleware::from_fn;
 use axum::routing::post_service;
 use berth_api::{Request, Response as ApiResponse};
 use berth_proto::chunk::MAX_PUT_BYTES;
-use berth_proto::rpc::Encoded;
+use berth_proto::rpc::{Encoded, JOBS_SUBMIT_BATCH, PODS_SUBMIT_BATCH};
 use berth_proto::v1::agents_server::AgentsServer;
 use berth_proto::v1::cluster_server::ClusterServer;
 use berth_proto::v1::jobs_client::JobsClient;
@@ -104,7 +107,12 @@ pub(crate) fn routes(shared: &MasterContext) -> Routes {
     // Wrapping it in `Routes` gives both `Jobs` services the same body type, so their code is compiled only once.
     let workflows =
         post_service(Routes::new(large_jobs)).layer(from_fn(workflow_size::enforce_limits));
-    let router = Routes::default().into_axum_router();
+    let batch_services = Routes::new(jobs.clone()).add_service(pods.clone());
+    let batches = post_service(batch_services).layer(from_fn(batch_size::enforce_limits));
+    let router = Routes::default()
+        .into_axum_router()
+        .route(JOBS_SUBMIT_BATCH.path, batches.clone())
+        .route(PODS_SUBMIT_BATCH.path, batches);
     Routes::from(router.route(workflow_size::PATH, workflows))
         .add_service(jobs.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))

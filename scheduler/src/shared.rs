@@ -13,7 +13,7 @@ use berth_state::State;
 use berth_tls::{LeafCert, MasterAcceptor, MasterDialler, SealingKeys, TlsError};
 use berth_types::pool::PoolSpec;
 use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{Semaphore, broadcast, oneshot, watch};
 
 use crate::chunk_store::ChunkStore;
 use crate::config::{NotificationConfig, ObjectStoreConfig, UsersConfig};
@@ -48,6 +48,8 @@ pub(crate) struct LeaderStatus {
 pub(crate) struct MasterContext {
     pub(crate) id: MasterId,
     pub(crate) inbox: InboxSender,
+    /// Limits how much of the replica's queue `SubmitBatch` calls take.
+    pub(crate) batch_slices: Arc<Semaphore>,
     pub(crate) readers: Arc<ReaderPools>,
     pub(crate) sessions: AgentSessions,
     /// Owned by the history thread; a connection that lingers must not keep the store open.

@@ -55,6 +55,9 @@ pub(crate) struct BenchSubmitArgs {
     /// Give each job its own name, so that masters cannot share one specification
     #[arg(long)]
     pub(crate) distinct: bool,
+    /// Submit so many distinct jobs in each call, at most 1000; the latency is then that of a call
+    #[arg(long, value_name = "N", conflicts_with_all = ["etcd", "listers", "teams"], value_parser = clap::value_parser!(u64).range(1..=berth_proto::MAX_BATCH_JOBS as u64))]
+    pub(crate) batch: Option<u64>,
     /// Pending jobs at the last reading of `--report-memory`
     #[arg(long, default_value_t = 100_000, requires = "report_memory", value_parser = clap::value_parser!(u64).range(10_001..))]
     pub(crate) jobs: u64,

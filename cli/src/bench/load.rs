@@ -1,4 +1,4 @@
-//! A closed-loop load generator: each client has one submission in flight, and sends the next when it is answered.
+//! A closed-loop load generator: each client has one call in flight, and sends the next when it is answered.
 //!
 //! The generator shares the machine with the masters, so it does as little as it can: one thread, a few connections,
 //! gRPC directly on HTTP/2, and requests whose constant part is encoded once.
@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use berth_proto::channel::{CONNECT_TIMEOUT, KEEPALIVE_INTERVAL};
 use berth_proto::from_status;
-use berth_proto::v1::{self, SubmitRequest, SubmitResponse};
+use berth_proto::v1::{SubmitBatchResponse, SubmitRequest, SubmitResponse};
 use berth_tls::MasterDialler;
-use berth_types::{ErrorKind, GroupSpec, JobSpec};
+use berth_types::{ApiError, ErrorKind, GroupSpec, JobSpec};
 use bytes::Bytes;
 use h2::client::SendRequest;
 use hdrhistogram::Histogram;
 use prost::Message;
+use prost::encoding::encode_varint;
 use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderValue, Request, Uri, header};
@@ -55,6 +56,8 @@ pub(super) enum RequestMix {
     IdenticalJobs,
     /// Each job has its own name, so that masters cannot share a spec.
     DistinctJobs,
+    /// `SubmitBatch` calls with so many distinct jobs.
+    Batches(u64),
     /// Each job belongs to a user drawn at random from this many.
     RandomUsers(u64),
     /// Sends the bytes of `IdenticalJobs` to etcd, whose `PutRequest` has key and value where a submission has key and
@@ -64,6 +67,9 @@ pub(super) enum RequestMix {
 
 impl RequestMix {
     pub(super) fn from_args(args: &BenchSubmitArgs) -> Self {
+        if let Some(jobs) = args.batch {
+            return Self::Batches(jobs);
+        }
         match (&args.etcd, args.distinct) {
             (Some(_), _) => Self::EtcdPuts,
             (None, true) => Self::DistinctJobs,
@@ -146,6 +152,7 @@ pub(super) async fn run(load: &LoadConfig) -> Result<LoadResult, CliError> {
 pub(super) async fn run_with(load: &LoadConfig, mix: RequestMix) -> Result<LoadResult, CliError> {
     let path = match mix {
         RequestMix::EtcdPuts => "/etcdserverpb.KV/Put",
+        RequestMix::Batches(_) => berth_proto::rpc::JOBS_SUBMIT_BATCH.path,
         RequestMix::IdenticalJobs | RequestMix::DistinctJobs | RequestMix::RandomUsers(_) => {
             berth_proto::rpc::JOBS_SUBMIT.path
         }
@@ -259,20 +266,28 @@ async fn run_client(mut sender: SendRequest<Bytes>, shared: Rc<LoadState>) -> Re
     loop {
         let begin = Instant::now();
         let started = shared.submissions_started.get();
-        let is_done = match shared.until {
-            StopCondition::Time(end) => begin >= end,
-            StopCondition::Accepted(n) => started >= n,
+        let left = match shared.until {
+            StopCondition::Time(end) if begin >= end => 0,
+            StopCondition::Time(_) => u64::MAX,
+            StopCondition::Accepted(n) => n - started,
         };
-        if is_done {
+        if left == 0 {
             return Ok(());
         }
-        shared.submissions_started.set(started + 1);
+        let jobs = match shared.mix {
+            RequestMix::Batches(jobs) => jobs.min(left),
+            _ => 1,
+        };
+        shared.submissions_started.set(started + jobs);
 
-        let frame = encode_frame(&shared.template, Uuid::now_v7(), shared.mix);
+        let frame = encode_frame(&shared.template, jobs, shared.mix);
         loop {
             let error = match unary_call(&mut sender, &shared.uri, frame.clone(), &mut reply).await
             {
-                Ok(None) => break,
+                Ok(None) => match record_ids(&shared, &reply) {
+                    Ok(()) => break,
+                    Err(error) => error,
+                },
                 Ok(Some(status)) => from_status(&status),
                 Err(transport_error) => {
                     // If reconnecting fails, the next call fails on the old connection and leads here again.
@@ -287,21 +302,34 @@ async fn run_client(mut sender: SendRequest<Bytes>, shared: Rc<LoadState>) -> Re
             sleep(RETRY_DELAY).await;
         }
 
-        if shared.mix != RequestMix::EtcdPuts {
-            let response = reply
-                .get(FRAME_HEADER_LEN..)
-                .and_then(|bytes| SubmitResponse::decode(bytes).ok());
-            let job = response
-                .ok_or_else(|| CliError::local("the master's answer is malformed", ""))?
-                .job;
-            shared.first_job.set(shared.first_job.get().min(job));
-            shared.last_job.set(shared.last_job.get().max(job));
-        }
         if begin >= shared.measure_from {
             let us = elapsed_us(begin);
-            shared.latency_us.borrow_mut().saturating_record(us);
+            shared.latency_us.borrow_mut().saturating_record_n(us, jobs);
         }
     }
+}
+
+/// Notes the ids in a response frame. Fails with the first error in a batch.
+fn record_ids(shared: &LoadState, frame: &[u8]) -> Result<(), ApiError> {
+    let malformed = || from_status(&Status::internal("the master's answer is malformed"));
+    let record = |response: SubmitResponse| {
+        shared
+            .first_job
+            .set(shared.first_job.get().min(response.job));
+        shared.last_job.set(shared.last_job.get().max(response.job));
+    };
+    let bytes = frame.get(FRAME_HEADER_LEN..).ok_or_else(malformed)?;
+    match shared.mix {
+        RequestMix::EtcdPuts => {}
+        RequestMix::Batches(_) => {
+            let batch = SubmitBatchResponse::decode(bytes).map_err(|_| malformed())?;
+            for result in batch.results {
+                record(result.into_result()?);
+            }
+        }
+        _ => record(SubmitResponse::decode(bytes).map_err(|_| malformed())?),
+    }
+    Ok(())
 }
 
 /// gRPC prefixes each message with a compression flag and a four-byte length.
@@ -312,6 +340,13 @@ const KEY_LEN: usize = uuid::fmt::Hyphenated::LENGTH;
 const KEY_PREFIX: [u8; 2] = [0x0a, KEY_LEN as u8];
 /// A distinct job is named by the last group of digits in its key.
 const NAME_LEN: usize = 12;
+/// Tags of `SubmitBatchRequest.jobs`, `SubmitRequest.spec`, and the spec's `name` and `user`.
+const JOBS_TAG: u8 = 0x0a;
+const SPEC_TAG: u8 = 0x12;
+const NAME_TAG: u8 = 0x0a;
+const USER_TAG: u8 = 0x12;
+/// Room for what a job takes beside the template.
+const JOB_EXTRA_BYTES: usize = 80;
 
 /// Encodes a submit request without its key.
 fn encode_template(spec: &JobSpec) -> Bytes {
@@ -320,37 +355,45 @@ fn encode_template(spec: &JobSpec) -> Bytes {
     Bytes::from(request.encode_to_vec()).slice(KEY_PREFIX.len() + KEY_LEN..)
 }
 
-/// Assembles a complete gRPC frame from the template and a key.
-fn encode_frame(template: &[u8], key: Uuid, mix: RequestMix) -> Bytes {
-    let mut text = [0; KEY_LEN];
+/// Appends a submit request with a new key.
+fn encode_job(template: &[u8], mix: RequestMix, out: &mut Vec<u8>) {
+    let key = Uuid::now_v7();
     // The upper half of a UUIDv7 is mostly its timestamp.
     let (_, random) = key.as_u64_pair();
+    let mut text = [0; KEY_LEN];
     let key = &*key.hyphenated().encode_lower(&mut text);
-    let mut frame = [
-        &[0; FRAME_HEADER_LEN][..],
-        &KEY_PREFIX,
-        key.as_bytes(),
-        template,
-    ]
-    .concat();
-    let spec = match mix {
-        RequestMix::DistinctJobs => Some(Box::new(v1::JobSpec {
-            name: key[KEY_LEN - NAME_LEN..].to_owned(),
-            ..Default::default()
-        })),
-        RequestMix::RandomUsers(users) => Some(Box::new(v1::JobSpec {
-            user: user_name(random % users),
-            ..Default::default()
-        })),
-        RequestMix::IdenticalJobs | RequestMix::EtcdPuts => None,
+    out.extend_from_slice(&KEY_PREFIX);
+    out.extend_from_slice(key.as_bytes());
+    out.extend_from_slice(template);
+    // Protobuf merges a repeated spec into the first. The values are so short that their lengths take one byte.
+    let mut replace = |tag: u8, value: &str| {
+        let length = value.len() as u8;
+        out.extend_from_slice(&[SPEC_TAG, length + 2, tag, length]);
+        out.extend_from_slice(value.as_bytes());
     };
-    if spec.is_some() {
-        // Protobuf merges concatenated messages.
-        let overrides = SubmitRequest {
-            spec,
-            ..Default::default()
-        };
-        frame.extend(overrides.encode_to_vec());
+    match mix {
+        RequestMix::DistinctJobs | RequestMix::Batches(_) => {
+            replace(NAME_TAG, &key[KEY_LEN - NAME_LEN..])
+        }
+        RequestMix::RandomUsers(users) => replace(USER_TAG, &user_name(random % users)),
+        RequestMix::IdenticalJobs | RequestMix::EtcdPuts => {}
+    }
+}
+
+/// Assembles a complete gRPC frame from the template. Only a batch has more than one job.
+fn encode_frame(template: &[u8], jobs: u64, mix: RequestMix) -> Bytes {
+    let mut frame = Vec::with_capacity(jobs as usize * (template.len() + JOB_EXTRA_BYTES));
+    frame.extend_from_slice(&[0; FRAME_HEADER_LEN]);
+    if let RequestMix::Batches(_) = mix {
+        let mut job = Vec::new();
+        for _ in 0..jobs {
+            encode_job(template, mix, &mut job);
+            frame.push(JOBS_TAG);
+            encode_varint(job.len() as u64, &mut frame);
+            frame.append(&mut job);
+        }
+    } else {
+        encode_job(template, mix, &mut frame);
     }
     let length = u32::try_from(frame.len() - FRAME_HEADER_LEN).expect("a request is under 4 GiB");
     frame[1..FRAME_HEADER_LEN].copy_from_slice(&length.to_be_bytes());
@@ -362,12 +405,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assembled_frame_matches_prost_encoding() {
-        let spec = trivial_job("ada", 500);
-        let key = Uuid::now_v7();
-        let request = SubmitRequest::new(key.as_u128(), &spec);
-        let frame = encode_frame(&encode_template(&spec), key, RequestMix::IdenticalJobs);
-        assert_eq!(frame.slice(FRAME_HEADER_LEN..), request.encode_to_vec());
+    fn assembled_frames_decode_to_the_intended_jobs() {
+        let mut spec = trivial_job("ada", 500);
+        let template = encode_template(&spec);
+        let message = |jobs, mix| encode_frame(&template, jobs, mix).slice(FRAME_HEADER_LEN..);
+        let assert_job = |request: SubmitRequest, spec: &JobSpec| {
+            let key = Uuid::parse_str(&request.key).unwrap();
+            assert_eq!(request, SubmitRequest::new(key.as_u128(), spec));
+        };
+        let single = |mix| SubmitRequest::decode(message(1, mix)).unwrap();
+        assert_job(single(RequestMix::IdenticalJobs), &spec);
+        assert_job(
+            single(RequestMix::RandomUsers(1)),
+            &trivial_job("user0", 500),
+        );
+
+        let batch = message(3, RequestMix::Batches(3));
+        let batch = berth_proto::v1::SubmitBatchRequest::decode(batch).unwrap();
+        assert_eq!(batch.jobs.len(), 3);
+        for request in batch.jobs {
+            spec.name = request.key[KEY_LEN - NAME_LEN..].to_owned();
+            assert_job(request, &spec);
+        }
     }
 
     #[test]

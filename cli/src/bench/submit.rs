@@ -230,6 +230,7 @@ fn report(
         json: json!({
             "clients": args.clients,
             "connections": args.connections,
+            "batch": args.batch,
             "seconds": args.seconds,
             "through": if args.follower { "follower" } else { "leader" },
             "accepted": accepted,

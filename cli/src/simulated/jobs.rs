@@ -9,8 +9,8 @@ use berth_api::GatewayReport;
 use berth_api::gateway::{BucketStats, RequestCounts};
 use berth_client::Client;
 use berth_job::jobfile::{self, JobFileFormat};
+use berth_proto::MAX_BATCH_JOBS;
 use berth_types::{GroupSpec, JobSpec, JobState, MILLI, ServiceName, WorkerResources};
-use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{DEMO_USERS, SIMULATED_TAG, pseudo_random};
 use crate::failure::CliError;
@@ -39,7 +39,6 @@ const SERVICE_USER: &str = "language";
 const SERVICE_NAME: &str = "demo-chat";
 const REQUEST_TIME_US: u64 = 80_000;
 const MISS_PROBABILITY: f64 = 0.1;
-const SUBMIT_CONCURRENCY: usize = 64;
 
 /// The random properties of a job. Each is a different salt, so that they are independent.
 #[derive(Clone, Copy)]
@@ -142,7 +141,7 @@ pub(super) async fn submit_continuously(
     job_count: u32,
 ) -> Result<Infallible, CliError> {
     submit_initial(client).await?;
-    let mut submitted = 0;
+    let mut submitted = 0u64;
     let interval = Duration::from_secs((node_count / 1_000).max(1).into());
     let mut round = 0u64;
     loop {
@@ -151,16 +150,17 @@ pub(super) async fn submit_continuously(
         let unfinished = count(JobState::Pending) + count(JobState::Running);
         // In the first round, the initial jobs do not count towards the target.
         let missing = u64::from(job_count).saturating_sub(if round == 0 { 0 } else { unfinished });
-        let submit = |number| async move {
-            let spec = random_job(number, node_count);
-            client.submit_new(&spec).await.map(drop)
-        };
-        stream::iter(submitted..submitted + missing)
-            .map(submit)
-            .buffer_unordered(SUBMIT_CONCURRENCY)
-            .try_collect::<()>()
-            .await?;
-        submitted += missing;
+        let end = submitted + missing;
+        while submitted < end {
+            let specs: Vec<JobSpec> = (submitted..end)
+                .take(MAX_BATCH_JOBS)
+                .map(|number| random_job(number, node_count))
+                .collect();
+            for result in client.submit_all(&specs).await? {
+                result?;
+                submitted += 1;
+            }
+        }
 
         let report = GatewayReport {
             serial: round + 1,

@@ -2,21 +2,11 @@
 
 use berth_proto::{rpc, v1};
 use berth_types::pods::{PodQuery, PodReport, PodSync};
-use berth_types::{JobId, JobSpec};
 
 use crate::client::Client;
 use crate::error::Error;
 
 impl Client {
-    /// Submits a job of pods.
-    pub async fn submit_pods(&self, spec: &JobSpec) -> Result<JobId, Error> {
-        let submit = async |key: uuid::Uuid| {
-            let request = v1::SubmitRequest::new(key.as_u128(), spec);
-            self.unary(rpc::PODS_SUBMIT, request).await
-        };
-        Ok(JobId(self.with_new_key(submit).await?.job))
-    }
-
     /// Lists pod jobs and nodes.
     pub async fn list_pods(&self, query: PodQuery) -> Result<PodSync, Error> {
         let call = self.unary(rpc::PODS_LIST, v1::PodQuery::from(query));

@@ -35,6 +35,7 @@ const GATEWAY: AccessRule = AccessRule::Roles(&[AccessRole::Admin, AccessRole::G
 /// The rule for each method, by gRPC path.
 pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Jobs/Submit", SUBMITTER),
+    ("/berth.v1.Jobs/SubmitBatch", SUBMITTER),
     ("/berth.v1.Jobs/SubmitWorkflow", SUBMITTER),
     ("/berth.v1.Jobs/Get", AccessRule::ViewerOrNode),
     ("/berth.v1.Jobs/List", AccessRule::ViewerOrNode),
@@ -73,6 +74,7 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Views/GetCurves", VIEWER),
     ("/berth.v1.Views/ListHoldings", VIEWER),
     ("/berth.v1.Pods/Submit", BRIDGE),
+    ("/berth.v1.Pods/SubmitBatch", BRIDGE),
     ("/berth.v1.Pods/List", BRIDGE),
     ("/berth.v1.Pods/Report", BRIDGE),
     ("/berth.v1.Nodes/List", AccessRule::ViewerOrNode),

@@ -23,24 +23,36 @@ pub(super) fn is_admin(caller: Option<&LeafCert>) -> bool {
     caller.is_none_or(|leaf| leaf.identity.role == AccessRole::Admin)
 }
 
-/// Sends a job or a workflow to the leader. The rare paths are boxed, so that the futures of submissions stay small.
+/// Sends a workflow to the leader.
 pub(super) async fn submit(
     shared: &MasterContext,
     call: ApiRequest,
     is_admin: bool,
 ) -> Result<ApiResponse, ApiError> {
+    let outcome = match admit(shared, &call, is_admin).await {
+        Ok(admitted) => shared.call(admitted).await,
+        Err(error) => Err(error),
+    };
+    recognise_retry(shared, &call, outcome).await
+}
+
+/// Returns the submission as the leader is to get it. The rare paths are boxed, so that the future stays small.
+pub(super) async fn admit(
+    shared: &MasterContext,
+    call: &ApiRequest,
+    is_admin: bool,
+) -> Result<ApiRequest, ApiError> {
     if !shared.has_caught_up.load(Ordering::Relaxed) {
         Box::pin(catch_up(shared)).await?;
     }
-    if shared.hook.is_some() || shared.groups.has_configured() || inherits_checkpoints(&call) {
-        return Box::pin(submit_idempotent(shared, call, is_admin)).await;
-    }
-    match &call {
+    crate::audit::describe_request(call);
+    let asks_site = shared.hook.is_some() || shared.groups.has_configured();
+    match call {
         // Fast path: with no hook and no groups, only a priority raised by a non-admin needs authorisation.
-        ApiRequest::Submit { spec, .. } if is_admin || spec.priority <= 0 => {
-            shared.call(call).await
+        ApiRequest::Submit { spec, .. } if !asks_site && (is_admin || spec.priority <= 0) => {
+            Ok(call.clone())
         }
-        _ => Box::pin(authorize_and_submit(shared, call, is_admin)).await,
+        _ => Box::pin(authorize(shared, call.clone(), is_admin)).await,
     }
 }
 
@@ -85,12 +97,11 @@ pub(super) async fn supports_version(
     }
 }
 
-async fn authorize_and_submit(
+async fn authorize(
     shared: &MasterContext,
     mut call: ApiRequest,
     is_admin: bool,
-) -> Result<ApiResponse, ApiError> {
-    crate::audit::describe_request(&call);
+) -> Result<ApiRequest, ApiError> {
     let mut specs = Vec::new();
     match &mut call {
         ApiRequest::Submit { spec, .. } => {
@@ -130,20 +141,20 @@ async fn authorize_and_submit(
             Arc::make_mut(spec).authorization = Some(Arc::new(authorization));
         }
     }
-    shared.call(call).await
+    Ok(call)
 }
 
-/// Submits so that a retry returns the job of the first attempt, even if the hook, the directory service or an object
-/// store now answers differently.
-async fn submit_idempotent(
+/// Gives a retry the job of the first attempt, even if the hook, the directory service or an object store now answers
+/// differently. `call` is the submission from before [`admit`].
+pub(super) async fn recognise_retry(
     shared: &MasterContext,
-    call: ApiRequest,
-    is_admin: bool,
+    call: &ApiRequest,
+    outcome: Result<ApiResponse, ApiError>,
 ) -> Result<ApiResponse, ApiError> {
-    let outcome = authorize_and_submit(shared, call.clone(), is_admin).await;
     if let Ok(ApiResponse::Error(error)) | Err(error) = &outcome
         && RETRY_AMBIGUOUS_ERRORS.contains(&error.reason.as_str())
-        && let Some(original) = original_response(shared, &call).await?
+        && (shared.hook.is_some() || shared.groups.has_configured() || inherits_checkpoints(call))
+        && let Some(original) = Box::pin(original_response(shared, call)).await?
     {
         return Ok(original);
     }

@@ -37,7 +37,7 @@ const WEB_UI_METHODS: [&str; 21] = [
 
 /// The methods needed to resubmit another user's job. This grants no new right: admins can issue a certificate of any
 /// name.
-const ADMIN_METHODS: [&str; 2] = ["Jobs/Submit", "Cluster/Status"];
+const ADMIN_METHODS: [&str; 3] = ["Jobs/Submit", "Jobs/SubmitBatch", "Cluster/Status"];
 
 /// Fails unless this certificate may make this call for another person.
 fn check_call(proxy: Option<&LeafCert>, path: &str) -> Result<(), ApiError> {

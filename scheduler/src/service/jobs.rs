@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::access::caller;
 use super::admission::{self, is_admin};
 use super::privacy::{JobDetail, ResponseRedactor};
+use super::submit_batch::{self, BatchSource};
 use super::{ResponseStream, attach, job_certificates, logs, submission, watch};
 use crate::shared::MasterContext;
 
@@ -22,9 +23,21 @@ impl v1::jobs_server::Jobs for JobsService {
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitResponse>, Status> {
         let caller = caller(&request);
-        let response =
-            submission::submit_job(&self.0, caller.as_deref(), request.into_inner()).await;
+        let prepared =
+            submission::prepare_job(&self.0, caller.as_deref(), request.into_inner()).await;
+        let job = prepared.map_err(|e| to_status(&e))?;
+        let response = job.submit(&self.0).await;
         response.map(Response::new).map_err(|e| to_status(&e))
+    }
+
+    async fn submit_batch(
+        &self,
+        request: Request<v1::SubmitBatchRequest>,
+    ) -> Result<Response<v1::SubmitBatchResponse>, Status> {
+        let caller = caller(&request);
+        let source = BatchSource::User(caller.as_deref());
+        let response = submit_batch::submit(&self.0, source, request.into_inner()).await;
+        Ok(Response::new(response))
     }
 
     async fn submit_workflow(

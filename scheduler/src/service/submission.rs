@@ -19,6 +19,7 @@ use berth_types::{
 
 use super::access::denied;
 use super::admission::{self, is_admin};
+use super::prepared_job::PreparedJob;
 use super::store_probes::SubmissionStores;
 use super::{
     checkpoint_sources, deadline_warning, dependencies, inherited_checkpoints, script_payloads,
@@ -30,12 +31,12 @@ use crate::shared::MasterContext;
 /// Group, name and text of each launcher's file.
 type LauncherFiles = Vec<(Option<usize>, String, String)>;
 
-/// Handles `Jobs.Submit`.
-pub(super) async fn submit_job(
+/// Validates and admits a job of `Jobs.Submit` or `Jobs.SubmitBatch`.
+pub(super) async fn prepare_job(
     shared: &MasterContext,
     caller: Option<&LeafCert>,
     mut request: v1::SubmitRequest,
-) -> Result<v1::SubmitResponse, ApiError> {
+) -> Result<PreparedJob, ApiError> {
     let required_version = request.take_version()?;
     if required_version > shared.cluster_version.load(Ordering::Relaxed) {
         return Err(ApiError::new(
@@ -71,26 +72,10 @@ pub(super) async fn submit_job(
         }
     }
 
-    let may_lose_output = matches!(&call, ApiRequest::Submit { spec, .. } if shared.output_loss.concerns(shared, spec));
-    let deadlines = deadline_warning::jobs_with_deadlines(&call);
-    let response = match resolved {
-        Ok(()) => admission::submit(shared, call, is_admin(caller)).await?,
-        Err(error) => admission::refuse_unless_accepted(shared, &call, error).await?,
-    };
-    let mut response = v1::SubmitResponse::try_from(response)?;
-    crate::audit::set_object(|| Some(format!("job {}", response.job)));
-    if may_lose_output {
-        response.warning = Box::pin(shared.output_loss.warning(shared)).await;
-    }
-    if !deadlines.is_empty() {
-        Box::pin(deadline_warning::append(
-            shared,
-            &deadlines,
-            &mut response.warning,
-        ))
-        .await;
-    }
-    Ok(response)
+    Ok(match resolved {
+        Ok(()) => PreparedJob::admit(shared, call, is_admin(caller)).await,
+        Err(error) => PreparedJob::unresolved(call, error),
+    })
 }
 
 /// Handles `Jobs.SubmitWorkflow`.

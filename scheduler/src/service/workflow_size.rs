@@ -14,7 +14,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 pub(super) const PATH: &str = "/berth.v1.Jobs/SubmitWorkflow";
 /// Length of gRPC's message prefix.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 /// Protobuf field numbers of `jobs`, `spec` and `groups`.
 const JOBS_FIELD: u32 = 3;
 const SPEC_FIELD: u32 = 2;
@@ -57,7 +57,7 @@ fn limit_error(message: &[u8]) -> Option<ValidationError> {
 }
 
 /// Iterates over the embedded messages in `field`. Stops at malformed data, which the decoder reports later.
-fn submessages(mut message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
+pub(super) fn submessages(mut message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         loop {
             let (number, kind) = decode_key(&mut message).ok()?;

@@ -14,6 +14,7 @@ mod rejections;
 mod released;
 mod roles;
 mod stores;
+mod submit_batch;
 mod support;
 mod three_masters;
 mod unknown_leader;

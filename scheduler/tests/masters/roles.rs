@@ -20,6 +20,7 @@ use crate::support::with_deadline;
 /// `-` for no certificate.
 const ALLOWED_ROLES: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/Submit", "as"),
+    ("/berth.v1.Jobs/SubmitBatch", "as"),
     ("/berth.v1.Jobs/SubmitWorkflow", "as"),
     ("/berth.v1.Jobs/Get", "asvnp"),
     ("/berth.v1.Jobs/List", "asvnp"),
@@ -53,6 +54,7 @@ const ALLOWED_ROLES: &[(&str, &str)] = &[
     ("/berth.v1.Supplies/GetChunks", "nm"),
     ("/berth.v1.Supplies/Locate", "n"),
     ("/berth.v1.Pods/Submit", "ab"),
+    ("/berth.v1.Pods/SubmitBatch", "ab"),
     ("/berth.v1.Pods/List", "ab"),
     ("/berth.v1.Pods/Report", "ab"),
     ("/berth.v1.Nodes/List", "asvnp"),
