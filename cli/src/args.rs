@@ -439,6 +439,9 @@ pub(crate) struct RunArgs {
     /// Run it in this container: docker://REPOSITORY:TAG, an image file or a directory
     #[arg(long, conflicts_with = "job")]
     pub(crate) image: Option<String>,
+    /// Build this environment first: uv.lock, requirements.txt or environment.yml
+    #[arg(long, value_name = "FILE", conflicts_with = "job")]
+    pub(crate) setup: Option<String>,
     /// Upload this directory and use it as the working directory
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "job")]
     pub(crate) upload: Option<String>,

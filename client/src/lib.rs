@@ -12,6 +12,7 @@
 
 pub mod address;
 pub mod attach;
+pub mod build_inputs;
 mod calls;
 pub mod change;
 mod client;

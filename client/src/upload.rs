@@ -314,10 +314,20 @@ pub async fn send(
     user: &str,
     listing: &UploadListing,
     upload: &mut DirectoryUpload,
-    mut progress: impl FnMut(u64, u64),
+    progress: impl FnMut(u64, u64),
 ) -> Result<u64, Error> {
     listing.check_size()?;
     let archive = listing.pack()?;
+    send_archive(client, user, archive, upload, progress).await
+}
+
+pub(crate) async fn send_archive(
+    client: &Client,
+    user: &str,
+    archive: File,
+    upload: &mut DirectoryUpload,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<u64, Error> {
     upload.bytes = archive.metadata()?.len();
     if upload.bytes > MAX_UPLOAD_BYTES {
         return Err(too_large());

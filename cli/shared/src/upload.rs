@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use berth_client::Client;
+use berth_client::build_inputs::BuildInputs;
 use berth_client::upload::{TOO_LARGE_HINT, UploadListing};
 use berth_types::{DirectoryUpload, JobSpec};
 
@@ -24,10 +26,15 @@ pub fn for_job(spec: &JobSpec) -> Option<&DirectoryUpload> {
 
 /// Prints what would be uploaded.
 pub fn preview<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Result<(), CliError> {
-    let directories: BTreeSet<_> = specs
-        .filter_map(for_job)
-        .map(|upload| &upload.directory)
-        .collect();
+    let mut directories = BTreeSet::new();
+    for spec in specs {
+        if let Some(recipe) = spec.build_recipe() {
+            BuildInputs::read(recipe)?;
+        }
+        if let Some(upload) = for_job(spec) {
+            directories.insert(&upload.directory);
+        }
+    }
     for directory in directories {
         list_and_summarise(directory)?;
     }
@@ -43,6 +50,7 @@ pub async fn send<'a>(
     // Keyed by user and directory, so that jobs with the same upload send it only once.
     let mut sent: BTreeMap<(String, String), DirectoryUpload> = BTreeMap::new();
     for spec in specs {
+        send_build_inputs(client, spec).await?;
         let setup = spec.setup.as_mut().map(Arc::make_mut);
         let Some(upload) = setup.and_then(|setup| setup.upload.as_mut()) else {
             continue;
@@ -64,6 +72,24 @@ pub async fn send<'a>(
             total => note(&format!("sent {}", bytes_text(total))),
         }
         sent.insert(key, upload.clone());
+    }
+    Ok(())
+}
+
+/// Sends the files of the job's `setup`, unless it has those of an earlier job.
+pub async fn send_build_inputs(client: &Client, spec: &mut JobSpec) -> Result<(), CliError> {
+    let Some(setup) = spec.setup.as_mut().map(Arc::make_mut) else {
+        return Ok(());
+    };
+    if let Some(recipe) = &mut setup.build
+        && recipe.archive.index.is_empty()
+    {
+        let uploaded = setup
+            .upload
+            .as_ref()
+            .map(|upload| Path::new(&upload.directory));
+        let inputs = BuildInputs::read(recipe)?;
+        inputs.send(client, &spec.user, recipe, uploaded).await?;
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ pub(crate) struct SshArgs {
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct NewJobArgs {
     /// Job file for a new job
-    #[arg(short, long, conflicts_with_all = ["workers", "gpus", "cpus", "mem", "time", "queue", "image", "upload"])]
+    #[arg(short, long, conflicts_with_all = ["workers", "gpus", "cpus", "mem", "time", "queue", "image", "setup", "upload"])]
     pub(crate) file: Option<PathBuf>,
     /// Number of workers of a new job [default: 1]
     #[arg(short = 'n', long)]
@@ -60,6 +60,9 @@ pub(crate) struct NewJobArgs {
     /// Run it in this container: docker://REPOSITORY:TAG, an image file or a directory
     #[arg(long)]
     image: Option<String>,
+    /// Build this environment first: uv.lock, requirements.txt or environment.yml
+    #[arg(long, value_name = "FILE")]
+    setup: Option<String>,
     /// Upload this directory and use it as the working directory
     #[arg(long, value_name = "DIRECTORY")]
     upload: Option<String>,
@@ -86,6 +89,7 @@ impl From<NewJobArgs> for RunArgs {
             accounting: args.accounting,
             rental: args.rental,
             image: args.image,
+            setup: args.setup,
             upload: args.upload,
             yes: args.yes,
             set: args.set,

@@ -47,6 +47,12 @@ pub fn amend(
     {
         image.pinned.clear();
     }
+    // A setup that is given again has its files read again.
+    if overrides.iter().any(|text| text.starts_with("setup"))
+        && let Some(setup) = &mut merged.setup
+    {
+        Arc::make_mut(setup).build = after.build_recipe().cloned();
+    }
     Ok(merged)
 }
 

@@ -77,6 +77,7 @@ pub(super) fn read(
             mounts,
         }),
         account: None,
+        build: super::setup::read(table, paths, errors),
     };
     (environment != JobEnvironment::default()).then(|| Arc::new(environment))
 }

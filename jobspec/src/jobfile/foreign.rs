@@ -53,7 +53,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("singleton", "one_at_a_time"),
     ("use_spot", "spot"),
     ("suspend", "hold"),
-    ("run entrypoint args script wrap setup", "command"),
+    ("run entrypoint args script wrap", "command"),
     ("envs env_vars environment", "env"),
     ("export", "env_from_submitter"),
     ("runtime_env", "env upload image"),

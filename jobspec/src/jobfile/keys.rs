@@ -3,7 +3,7 @@
 
 mod recovery;
 
-use super::{layout, notify, role};
+use super::{layout, notify, role, setup};
 pub use recovery::{CHECKPOINT, LOST_NODE, RESTART};
 
 /// The type of a key's value.
@@ -45,6 +45,8 @@ pub enum ValueKind {
     Range,
     /// An HTTP path, or a table with these keys.
     Probe(&'static [KeySpec]),
+    /// A path, or a table with these keys.
+    PathOrTable(&'static [KeySpec]),
     /// A table from names to job files.
     Jobs,
 }
@@ -709,6 +711,12 @@ pub static JOB: &[KeySpec] = &[
         ValueKind::StringList,
         "none",
         "Names of secrets to expose as files; the variable holds the path",
+    ),
+    key(
+        "setup",
+        ValueKind::PathOrTable(setup::KEYS),
+        "none",
+        "An [environment to build](../jobs/setup.md) before the job starts: `uv.lock`, `requirements.txt`, `environment.yml`, or [a table](#setup)",
     ),
     key(
         "image",

@@ -26,6 +26,7 @@ mod role;
 mod scheduling;
 pub mod schema;
 mod service;
+mod setup;
 mod syntax;
 mod syntax_tree;
 #[cfg(test)]

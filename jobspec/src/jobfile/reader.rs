@@ -285,7 +285,9 @@ impl<'a> KeyReader<'a> {
 
     /// Opens a nested table, which reads as empty if it is absent.
     pub(super) fn table(&self, key: &str, errors: &mut Vec<ValidationError>) -> KeyReader<'a> {
-        let (ValueKind::Table(keys) | ValueKind::Probe(keys)) = self.kind(key) else {
+        let (ValueKind::Table(keys) | ValueKind::Probe(keys) | ValueKind::PathOrTable(keys)) =
+            self.kind(key)
+        else {
             unreachable!("{key} is declared as a table")
         };
         KeyReader::open(&self.path(key), keys, self.get(key), errors)

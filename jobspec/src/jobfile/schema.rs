@@ -117,6 +117,9 @@ fn value_schema(kind: ValueKind) -> Value {
         ValueKind::Probe(keys) => {
             json!({ "oneOf": [{ "type": "string", "pattern": "^(/|port$)" }, table_schema(keys)] })
         }
+        ValueKind::PathOrTable(keys) => {
+            json!({ "oneOf": [value_schema(ValueKind::Path), table_schema(keys)] })
+        }
         ValueKind::Parameters => json!({ "type": ["object", "array"] }),
         ValueKind::Jobs => {
             json!({ "type": "object", "additionalProperties": { "type": "object" } })

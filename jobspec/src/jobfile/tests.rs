@@ -391,6 +391,7 @@ fn sample_value(key: &KeySpec) -> Value {
         ValueKind::Command => json!(["true"]),
         ValueKind::Range => "0-8".into(),
         ValueKind::Probe(_) => "/health".into(),
+        ValueKind::PathOrTable(_) => "uv.lock".into(),
         ValueKind::StringList if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
         ValueKind::StringList if key.name == "secrets" => json!(["KEY"]),
         ValueKind::StringList if key.name == "on" => json!(["Failure"]),
@@ -663,5 +664,27 @@ fn key_alias_is_the_same_setting() {
         assert_ne!(read_with(name), read_with(""));
         let errors = read_with(&format!("{name}\n{alias}")).unwrap_err();
         assert!(errors[0].contains("the same setting"), "{errors:?}");
+    }
+}
+
+#[test]
+fn setup_is_a_file_or_a_table() {
+    let read = |setup: &str| {
+        read_text(
+            &format!("command = 'true'\nsetup = {setup}"),
+            JobFileFormat::Toml,
+        )
+    };
+    let spec = read("{ dir = '/p/jobs', file = '../uv.lock', inputs = ['./a'] }").unwrap();
+    let recipe = spec.build_recipe().unwrap();
+    assert_eq!(recipe.file, "/p/uv.lock");
+    assert_eq!(recipe.inputs, ["/p/jobs/a"]);
+    for (setup, hint) in [
+        ("'pip install torch'", "setup.script"),
+        ("{}", "nothing to build"),
+        ("{ script = 'true', timeout = '2d' }", "24h"),
+    ] {
+        let errors = format!("{:?}", read(setup).unwrap_err());
+        assert!(errors.contains(hint), "{errors}");
     }
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use berth_template::JOB_VARIABLES;
 use berth_template::placeholder::Placeholder;
+use berth_types::builds::{BuildRecipe, DEFAULT_TIMEOUT_MS};
 use berth_types::service::MILLION;
 use berth_types::units::exact_duration;
 use berth_types::{
@@ -334,9 +335,31 @@ fn environment_keys(spec: &JobSpec, environment: &JobEnvironment) -> Value {
         "datasets": if_set(&datasets),
         "secrets": if_set(&environment.secrets),
         "secret_files": if_set(&environment.secret_files),
+        "setup": environment.build.as_ref().map(|recipe| setup_keys(spec, recipe)),
         "image": image.map(|image| path_text(spec, &image.source)),
         "mounts": if_set(&mounts),
     })
+}
+
+fn setup_keys(spec: &JobSpec, recipe: &BuildRecipe) -> Value {
+    let mut keys = json!({ "dir": path_text(spec, &recipe.directory) });
+    if !recipe.file.is_empty() {
+        keys["file"] = path_text(spec, &recipe.file).into();
+    }
+    if !recipe.script.is_empty() {
+        keys["script"] = recipe.script.as_str().into();
+    }
+    if !recipe.inputs.is_empty() {
+        keys["inputs"] = recipe
+            .inputs
+            .iter()
+            .map(|path| path_text(spec, path))
+            .collect();
+    }
+    if recipe.timeout_ms != DEFAULT_TIMEOUT_MS {
+        keys["timeout"] = json!(exact_duration(recipe.timeout_ms));
+    }
+    keys
 }
 
 fn service_keys(service: &ServiceSpec) -> Value {

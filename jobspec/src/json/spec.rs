@@ -241,6 +241,7 @@ fn environment_value(spec: &JobSpec) -> Option<Value> {
         "pinned": image.map(|image| &image.pinned),
         "mounts": image.map(|image| &image.mounts),
         "account": environment.account,
+        "build": environment.build,
     }))
 }
 

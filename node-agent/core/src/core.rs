@@ -9,6 +9,7 @@ use berth_types::{
 };
 
 use crate::bounded_map::BoundedMap;
+use crate::builds::BuildTracker;
 use crate::checkpoints::AttemptCheckpoints;
 use crate::effect::{AgentEffect, StopSignal, TaskMessage};
 use crate::fence::Fence;
@@ -96,6 +97,7 @@ pub struct AgentCore {
     /// The latest session whose leader supports shards and uploads.
     pub(crate) stores_session: Option<u64>,
     pub(crate) standbys: StandbyPool,
+    pub(crate) builds: BuildTracker,
     pub(crate) lease: LeaderLease,
     pub(crate) tasks: BTreeMap<TaskKey, LocalTask>,
     /// Jobs that may have tasks which wait to be started.
@@ -149,6 +151,7 @@ impl AgentCore {
             resizing_session: None,
             stores_session: None,
             standbys: StandbyPool::default(),
+            builds: BuildTracker::default(),
             lease: LeaderLease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
             waiting_jobs: BTreeSet::new(),
@@ -263,6 +266,7 @@ impl AgentCore {
             AgentInput::Membership(key, membership) => self.on_membership(key, membership),
             AgentInput::Imports(key, imports) => self.on_imports(key, imports),
             AgentInput::Standby { key, result } => self.on_standby_result(key, result, effects),
+            AgentInput::Build(input) => self.on_build_input(input),
             AgentInput::Tick => self.on_tick(now_ms, effects),
         }
     }
@@ -501,6 +505,7 @@ impl AgentCore {
                         | TaskEvent::Completing(..)
                         | TaskEvent::CopyFailed { .. }
                         | TaskEvent::UploadEnded(..)
+                        | TaskEvent::Builds(..)
                         | TaskEvent::NotResumed { .. }
                 )
             });

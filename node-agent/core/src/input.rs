@@ -34,7 +34,9 @@ pub enum AgentInput {
         session: u64,
     },
     /// The stream to a master closed.
-    Disconnected { session: u64 },
+    Disconnected {
+        session: u64,
+    },
     /// A directive from the leader. Ignored unless `session` is the current one.
     Directive {
         session: u64,
@@ -46,14 +48,25 @@ pub enum AgentInput {
         result: Result<PreparedTask, PrepareError>,
     },
     /// The keeper started the task's process, in a process group of its own.
-    Spawned { key: TaskKey, pid: u32, at_ms: u64 },
+    Spawned {
+        key: TaskKey,
+        pid: u32,
+        at_ms: u64,
+    },
     /// The keeper has durably recorded how the task ended: it exited, could not be started, or the core had the
     /// record made with [`AgentEffect::PersistExit`](crate::AgentEffect::PersistExit).
-    TaskExited { key: TaskKey, exit: TaskExit },
+    TaskExited {
+        key: TaskKey,
+        exit: TaskExit,
+    },
     /// A task connected or reconnected to its socket, and can now receive messages.
-    TaskConnected { key: TaskKey },
+    TaskConnected {
+        key: TaskKey,
+    },
     /// A task reported that its program has not read the checkpoint that it was given.
-    NotResumed { key: TaskKey },
+    NotResumed {
+        key: TaskKey,
+    },
     /// A task's process reported metrics.
     Metrics(TaskKey, MetricReport),
     /// A task reported progress.
@@ -108,7 +121,9 @@ pub enum AgentInput {
     /// Whether the machine is shutting down.
     Shutdown(bool),
     /// The time until the cloud reclaims the machine, if it has given notice. Repeated every few seconds.
-    Interruption { left_ms: Option<u64> },
+    Interruption {
+        left_ms: Option<u64>,
+    },
     /// The program of [`AgentEffect::Reboot`](crate::AgentEffect::Reboot) has failed, for this reason.
     RebootFailed(String),
     /// A new process has tried the GPUs' driver.
@@ -120,11 +135,15 @@ pub enum AgentInput {
         fault: Option<String>,
     },
     /// The size of the GPU roster read from the driver. Without this input, GPUs are assumed to be as advertised.
-    GpuCount { count: u16 },
+    GpuCount {
+        count: u16,
+    },
     /// A new probe has loaded the driver.
     DriverLoaded,
     /// Another device has taken this roster index.
-    GpuReplaced { gpu: u16 },
+    GpuReplaced {
+        gpu: u16,
+    },
     /// A GPU was polled.
     GpuObserved {
         /// Index in the node's roster.
@@ -182,6 +201,7 @@ pub enum AgentInput {
     Membership(TaskKey, MembershipReport),
     /// A task reported the libraries that it has imported.
     Imports(TaskKey, Arc<PythonImports>),
+    Build(crate::BuildInput),
     /// A standby became ready or ended.
     Standby {
         /// As in [`AgentEffect::StartStandby`](crate::AgentEffect::StartStandby).

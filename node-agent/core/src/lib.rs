@@ -21,6 +21,7 @@
 //! - Directives from an older term or another cluster are refused.
 
 mod bounded_map;
+mod builds;
 mod checkpoints;
 mod copies;
 mod core;
@@ -51,6 +52,7 @@ mod uploads;
 mod usage;
 
 pub use crate::core::{AgentConfig, AgentCore};
+pub use builds::{BuildEffect, BuildInput, is_build};
 pub use effect::{AgentEffect, PruneOrder, StopSignal, TaskMessage};
 pub use fence::{DirectiveRejection, Fence};
 pub use gpus::{GpuObservation, ObservedProcess};

@@ -5,9 +5,10 @@
 //! in the store? --no--> leader: who has it? --a node--> copied from there, checked by its hash
 //!                                           `--nobody--> origin: masters (upload), registry or path (image)
 //! ```
-//! Datasets never come from peers, but from S3 or the operator's program.
+//! Datasets never come from peers, but from S3 or the operator's program. Environments are built on each node.
 
 mod dataset;
+mod environment;
 mod image;
 mod peers;
 mod registry;
@@ -28,6 +29,7 @@ use tokio::sync::watch;
 use crate::checkpoint::copies::CheckpointCopier;
 use crate::config::{CacheConfig, DaemonConfig};
 pub(crate) use store::CacheStore;
+pub(crate) use subprocess::read_tail;
 
 /// Created when Berth's package is installed.
 const PULL_ACCOUNT: &str = "berth-pull";
@@ -97,6 +99,7 @@ impl NodeCache {
             .store
             .list()
             .into_iter()
+            .filter(|item| !item.name.starts_with(environment::PREFIX))
             .partition(|item| item.name.starts_with(dataset::PREFIX));
         let mut datasets: Vec<String> = datasets
             .iter()

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! files/ID        an upload or an image; only the agent can enter
-//! data/ID/        a dataset, which every account may read unless it is a user's from S3
+//! data/ID/        a dataset, which every account may read unless it is a user's from S3; or an environment
 //! files/ID.json   the item's metadata; written last, deleted first, and touched at each use
 //! lent/TASK/ID    a link for each task that uses it, which prevents eviction
 //! tmp/            downloads in progress
@@ -114,11 +114,14 @@ impl CacheStore {
                 index.items.insert(item_id(&item.name), (last_used, item));
             }
         }
-        // An item without metadata is left over from an interrupted commit or eviction.
+        // An item without metadata is left over from an interrupted build, commit or eviction.
         for path in paths() {
             let id = path.file_stem().unwrap_or_default().to_string_lossy();
-            if !index.items.contains_key(&*id) {
-                fs::remove_file(&path).or_else(|_| directories::remove(&path))?;
+            if !index.items.contains_key(&*id)
+                && let Err(error) = fs::remove_file(&path).or_else(|_| directories::remove(&path))
+            {
+                // The previous agent's build may still be writing. The next build or start deletes the rest.
+                tracing::warn!(%error, path = %path.display(), "an unfinished item cannot be deleted");
             }
         }
         Ok(Self {
@@ -184,7 +187,9 @@ impl CacheStore {
     }
 
     pub(super) fn item_path(&self, name: &str) -> PathBuf {
-        let kind = if name.starts_with(super::dataset::PREFIX) {
+        let kind = if name.starts_with(super::dataset::PREFIX)
+            || name.starts_with(super::environment::PREFIX)
+        {
             "data"
         } else {
             "files"
@@ -349,11 +354,14 @@ impl ItemGuard<'_> {
         Ok(())
     }
 
-    fn delete(&self) -> io::Result<()> {
-        tracing::info!(id = self.id, "evicting an item from the store");
-        self.store.lock().items.remove(&self.id);
-        self.store.events.send(AgentEvent::CacheChanged);
-        fs::remove_file(self.record_path())?;
+    /// Deletes the item, or what an unfinished build has left of it.
+    pub(super) fn delete(&self) -> io::Result<()> {
+        let was_listed = self.store.lock().items.remove(&self.id).is_some();
+        if was_listed {
+            tracing::info!(id = self.id, "evicting an item from the store");
+            self.store.events.send(AgentEvent::CacheChanged);
+            fs::remove_file(self.record_path())?;
+        }
         fs::remove_file(self.path()).or_else(|_| directories::remove(&self.path()))
     }
 }

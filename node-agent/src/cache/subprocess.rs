@@ -145,7 +145,7 @@ impl NodeCache {
     }
 }
 
-fn read_tail(mut file: File) -> io::Result<Vec<u8>> {
+pub(crate) fn read_tail(mut file: File) -> io::Result<Vec<u8>> {
     let start = file.metadata()?.len().saturating_sub(OUTPUT_TAIL_BYTES);
     file.seek(SeekFrom::Start(start))?;
     let mut tail = Vec::new();

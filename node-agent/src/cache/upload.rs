@@ -14,6 +14,11 @@ use super::store::disk_error;
 use crate::impersonate::as_account;
 use crate::task::directories;
 
+/// The account's directory around an unpacked upload.
+pub(super) fn owned_dir(parent: &Path, upload: &DirectoryUpload) -> PathBuf {
+    parent.join(format!("work-{:.8}", upload.sha256))
+}
+
 impl NodeCache {
     /// Unpacks the upload and returns the working directory. A later attempt reuses the directory as the earlier one
     /// left it.
@@ -26,7 +31,7 @@ impl NodeCache {
         job_dir: &Path,
         account: Option<&UnixAccount>,
     ) -> Result<PathBuf, PrepareError> {
-        let owned_dir = job_dir.join(format!("work-{:.8}", upload.sha256));
+        let owned_dir = owned_dir(job_dir, upload);
         let staging_dir = owned_dir.join("part");
         let work_dir = owned_dir.join("upload");
         let item_name = format!("upload:{}", upload.sha256);

@@ -30,6 +30,7 @@ use crate::attach::pipes::PipeTable;
 use crate::attach::steps;
 use crate::config::{DaemonConfig, DiskConfig, HealthTestConfig, HooksConfig, RunAs};
 use crate::daemon::batch_pool::BatchPool;
+use crate::daemon::builds::BuildProcesses;
 use crate::daemon::event::{AgentEvent, EventSender};
 use crate::daemon::event_loop::SteadyClock;
 use crate::daemon::host::{IsolationSupport, MachineState, hook_access_env};
@@ -107,6 +108,7 @@ pub(crate) struct Agent {
     pub(crate) counters: AgentCounters,
     pub(super) sampler: UsageSampler,
     pub(super) standbys: StandbyProcesses,
+    pub(super) builds: BuildProcesses,
     /// Limit on the processes and threads of one task.
     pub(crate) task_pids: u64,
     pub(super) hooks: HooksConfig,
@@ -147,7 +149,6 @@ impl Agent {
         events: EventSender,
     ) -> std::io::Result<Self> {
         let layout = preparer.layout.clone();
-        let should_hide_gpus = devices::should_hide(&config, &preparer.accounts);
         let copies = Arc::clone(&preparer.copies);
         let host = config.node.address.clone();
         let input_address = LegacyInputEndpoint::new(layout.clone(), copies, host);
@@ -162,6 +163,7 @@ impl Agent {
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
+            should_hide_gpus: devices::should_hide(&config, &preparer.accounts),
             hook_access_env: hook_access_env(&config),
             machine: MachineState::new(&layout),
             cores: Arc::new(bindable_cores(&config)),
@@ -178,7 +180,6 @@ impl Agent {
             masters_file,
             verify_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_VERIFICATIONS)),
             preparer: Arc::new(preparer),
-            should_hide_gpus,
             gpu_hiding: None,
             start_waiters: Vec::new(),
             sent_accounts: BTreeMap::new(),
@@ -192,6 +193,7 @@ impl Agent {
             counters: AgentCounters::default(),
             sampler: UsageSampler::default(),
             standbys: StandbyProcesses::with_memory_limit(config.standby_bytes),
+            builds: BuildProcesses::default(),
             task_pids: config.isolation.pids,
             hooks: config.hooks,
             disk: config.disk,
@@ -260,6 +262,7 @@ impl Agent {
     pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<AdoptedTask>) {
         let is_running = |task: &AdoptedTask| matches!(task.phase, AdoptedPhase::Running { .. });
         self.sweep_standbys(&mut tasks);
+        self.sweep_builds(&mut tasks);
         for task in &mut tasks {
             if let AdoptedPhase::Ended(exit) = &mut task.phase {
                 self.mark_warm_start(task.key, exit);
@@ -524,6 +527,7 @@ fn node_spec(
         scripts: preparer.cli_path.is_some(),
         object_store: true,
         s3_datasets: config.store.s3_datasets,
+        builds: true,
     };
     let mut counted = config.node.counted.as_map().clone();
     if let Some(scratch) = &preparer.scratch {

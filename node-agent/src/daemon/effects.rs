@@ -77,6 +77,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
             has_process,
         } => agent.start_standby(key, order, has_process),
         AgentEffect::EndStandby { key } => agent.end_standby(key),
+        AgentEffect::Build(effect) => agent.on_build_effect(effect),
         AgentEffect::Probe(probe) => agent.probe_replica(probe),
         AgentEffect::RunCheck { check } => agent.run_check(check),
         AgentEffect::SendToTask { key, message } => agent.send_to_task(key, &message),

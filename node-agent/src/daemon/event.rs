@@ -65,6 +65,7 @@ pub(crate) enum AgentEvent {
         key: TaskKey,
         result: super::standby::StandbyPrepareResult,
     },
+    Build(super::builds::BuildEvent),
     /// Events to handle together.
     Batch(Vec<AgentEvent>),
     /// A caller needs a step that is not running yet.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_agent_core::{AdoptedPhase, AdoptedTask, AgentInput, is_standby};
+use berth_agent_core::{AdoptedPhase, AdoptedTask, AgentInput, is_build, is_standby};
 use berth_agent_protocol::Directive;
 use berth_host::service::{self, ServiceWatchdog};
 use berth_proto::v1;
@@ -198,7 +198,11 @@ impl EventLoop {
             AgentEvent::StartStep(step) => {
                 self.agent.keeper_requests.push(Request::SpawnBeside(step))
             }
-            AgentEvent::CacheChanged => self.agent.report_cache_contents(),
+            AgentEvent::CacheChanged => {
+                self.agent.report_cache_contents();
+                self.agent.list_environments();
+            }
+            AgentEvent::Build(event) => self.agent.on_build_event(event),
             AgentEvent::ImageImported(imported) => self.agent.on_imported(imported),
             AgentEvent::GpuUpdate(update) => self.agent.on_gpu_update(update),
             AgentEvent::LeftoverKilled { pid, start_ticks } => {
@@ -260,6 +264,10 @@ impl EventLoop {
                 }
                 Reply::Exited { key, exit } if is_standby(key) => {
                     self.agent.on_standby_exited(key, &exit.into())
+                }
+                Reply::Spawned { key, .. } if is_build(key) => {}
+                Reply::Exited { key, exit } if is_build(key) => {
+                    self.agent.on_build_exited(key, exit.into())
                 }
                 Reply::Spawned { key, pid, at_ms } => {
                     self.agent.pending_spawns.remove(&key);

@@ -5,6 +5,7 @@
 
 pub(crate) mod agent;
 mod batch_pool;
+mod builds;
 mod checkpoints;
 mod compute_mode;
 mod effects;

@@ -9,6 +9,7 @@
 
 pub(crate) mod accounts;
 mod bash;
+pub(crate) mod built_environment;
 pub(crate) mod container;
 pub(crate) mod cpu_affinity;
 pub(crate) mod devices;

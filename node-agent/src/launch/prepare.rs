@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
-use berth_agent_core::{PrepareError, PreparedTask, is_standby};
+use berth_agent_core::{PrepareError, PreparedTask, is_build, is_standby};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{JobId, TaskKey, UnixAccount};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -89,6 +89,7 @@ impl TaskPreparer {
         launch: &LaunchTask,
         node: &LaunchContext,
     ) -> Result<(PreparedTask, SpawnResult), PrepareError> {
+        let launch = &*self.activate_environment(launch);
         let mut resources = self.prepare_resources(launch, node.standby == Some(Ok(())))?;
         if let Some(gpu_files) = &node.gpu_files {
             resources.device_files =
@@ -159,6 +160,7 @@ impl TaskPreparer {
             .map_err(directory_error(&task_dir))?;
         if let Some(scratch) = self.scratch.as_ref()
             && !is_standby(key)
+            && !is_build(key)
         {
             let failed =
                 |e| PrepareError::node_error(format!("cannot make its scratch directory: {e}"));

@@ -46,7 +46,7 @@ impl TaskPreparer {
         output::redirect(launch, setup, Path::new(&output_base), manifest)?;
 
         manifest.download.clone_from(&setup.download);
-        if setup.datasets.is_empty() && setup.image.is_none() {
+        if setup.datasets.is_empty() && setup.image.is_none() && setup.build.is_none() {
             return Ok(());
         }
         self.mount_inputs(launch, setup, prepared, manifest, warnings)
@@ -66,6 +66,7 @@ impl TaskPreparer {
         let task_mount = task_mounts
             .create(launch.key)
             .map_err(directory_error(&task_mounts.path(launch.key)))?;
+        self.mount_environment(launch, &task_mount, manifest)?;
         for (name, source) in &setup.datasets {
             let copy = self
                 .cache

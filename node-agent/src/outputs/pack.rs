@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-use berth_agent_core::is_standby;
+use berth_agent_core::{is_build, is_standby};
 use berth_object_store::outputs::ArchiveWriter;
 use berth_proto::v1::LogStream;
 use berth_types::{Rank, TaskKey};
@@ -18,7 +18,7 @@ pub(super) fn tasks_on_disk(layout: &DataLayout) -> Vec<TaskKey> {
         .into_iter()
         .map(|(_, key)| key)
         .collect();
-    keys.retain(|key| !is_standby(*key));
+    keys.retain(|key| !is_standby(*key) && !is_build(*key));
     keys.sort_unstable();
     keys
 }
@@ -34,7 +34,7 @@ pub(super) fn attempt_on_disk(layout: &DataLayout, key: TaskKey) -> Vec<TaskKey>
             rank: Rank(rank),
             ..key
         })
-        .filter(|key| !is_standby(*key))
+        .filter(|key| !is_standby(*key) && !is_build(*key))
         .collect()
 }
 

@@ -55,6 +55,9 @@ impl<'v> NodeDemand<'v> {
             launches: Vec::new(),
             waits_for_spot: BTreeMap::new(),
         };
+        demand
+            .what_if
+            .assume_builds(view.state.nodes.keys().copied());
         for pool in view.pools.iter() {
             // A size that the inner policy has set stands.
             if !proposal.pools.contains_key(&pool.name) {

@@ -14,16 +14,17 @@ use berth_types::orphan::TaskDescription;
 use berth_types::outputs::{OutputOrder, OutputProgress};
 use berth_types::{
     ArrayElement, BatchLaunch, BatchShares, CertIdentity, CheckpointCopyOrder, CheckpointCopyStore,
-    CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, Epoch, GenerationOrder,
-    GpuEvent, GpuShare, GradientCompression, HealthCheck, HostLoad, HostReport, JobEnvironment,
-    JobId, LostNodePolicy, MembershipReport, NodeHook, ProbeOrder, ProbeStatus, SignalDelivery,
-    StepExit, StopNotice, StoreLocation, SubmitContext, TaskInventory, TaskKey, TaskProgress,
-    TaskRules, TaskSecret, UsageReport,
+    CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, EnvironmentId, Epoch,
+    GenerationOrder, GpuEvent, GpuShare, GradientCompression, HealthCheck, HostLoad, HostReport,
+    JobEnvironment, JobId, LostNodePolicy, MembershipReport, NodeHook, ProbeOrder, ProbeStatus,
+    SignalDelivery, StepExit, StopNotice, StoreLocation, SubmitContext, TaskInventory, TaskKey,
+    TaskProgress, TaskRules, TaskSecret, UsageReport,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    PythonImports, ResumeSource, StandbyOrder, TaskStores, UploadOrder, UploadResult, VerifiedShard,
+    BuildOrder, BuildReport, PythonImports, ResumeSource, StandbyOrder, TaskStores, UploadOrder,
+    UploadResult, VerifiedShard,
 };
 
 /// Maximum tasks on a node, including ended ones that are not yet recorded. Fits two jobs of the largest size.
@@ -135,6 +136,9 @@ pub struct LaunchTask {
     /// `None` if the job uses no object store.
     #[serde(default)]
     pub stores: Option<Arc<TaskStores>>,
+    /// The built environment that the task runs in.
+    #[serde(default)]
+    pub environment: Option<EnvironmentId>,
 }
 
 impl LaunchTask {
@@ -337,6 +341,14 @@ pub struct Directive {
     pub site_store: Option<Box<StoreLocation>>,
     #[serde(default)]
     pub save_outputs: Vec<OutputOrder>,
+    /// Whether the leader understands [`TaskEvent::Builds`].
+    #[serde(default)]
+    pub knows_builds: bool,
+    #[serde(default)]
+    pub builds: Vec<BuildOrder>,
+    /// Builds that end without a result. Applied before `builds`.
+    #[serde(default)]
+    pub cancel_builds: Vec<EnvironmentId>,
 }
 
 /// Confirms that the leader knows of an attempt's epilog, so that the epilog sees its job as completing.
@@ -422,6 +434,8 @@ pub enum TaskEvent {
     UploadEnded(UploadResult),
     /// Answers [`Directive::save_outputs`].
     OutputProgress(OutputProgress),
+    /// Sent in each session, and on change.
+    Builds(Box<BuildReport>),
 }
 
 /// An agent's message to the leader.

@@ -6,6 +6,7 @@
 //! Start reading at [`Directive`] and [`AgentReport`].
 
 mod agent;
+mod builds;
 mod object_store;
 pub mod standby;
 pub mod step;
@@ -16,6 +17,7 @@ pub use agent::{
     SignalTime, TaskEvent, TaskGroupInfo, Tombstone,
 };
 pub use berth_types::ShardHolder;
+pub use builds::{BuildOrder, BuildReport};
 pub use object_store::{
     DurableCopy, ResumeSource, TaskStores, UploadFailure, UploadOrder, UploadResult, VerifiedShard,
 };

@@ -325,6 +325,9 @@ pub enum Response {
         live: bool,
         #[serde(default)]
         whereabouts: Box<OutputWhereabouts>,
+        /// For the log of a build, the job under which the node keeps it.
+        #[serde(default)]
+        build_job: Option<JobId>,
     },
     Snapshot {
         /// The log index of the state.

@@ -30,6 +30,7 @@ convert! {
         generations, standbys, drop_standbys, describe, deliveries, completions, stop_notes,
         masters, checks, show_stacks, shares, notices, intervals, signals, copy, drop_copies,
         stop_tasks, knows_stores, uploads, cancel_uploads, site_store, save_outputs,
+        knows_builds, builds, cancel_builds,
     }
     encode {
         checkpoints_recorded: value.checkpoints_recorded.iter()
@@ -136,6 +137,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
             TaskEvent::ShardVerified(shard) => Kind::ShardVerified(shard.into()),
             TaskEvent::UploadEnded(result) => Kind::UploadEnded(result.into()),
             TaskEvent::OutputProgress(progress) => Kind::OutputProgress(progress.into()),
+            TaskEvent::Builds(report) => Kind::Builds(report.as_ref().into()),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -190,6 +192,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
             Kind::ShardVerified(shard) => Self::ShardVerified(nested(shard, "shard_verified")?),
             Kind::UploadEnded(result) => Self::UploadEnded(nested(result, "upload_ended")?),
             Kind::OutputProgress(wire) => Self::OutputProgress(nested(wire, "output_progress")?),
+            Kind::Builds(report) => Self::Builds(Box::new(report.into())),
             Kind::NotResumed(key) => Self::NotResumed(nested(key, "not_resumed")?),
             Kind::Usage(wire) => {
                 let report = UsageReport {

@@ -1,5 +1,7 @@
 //! Conversions for a job's environment: output files, uploads, datasets, secrets, image and Unix account.
 
+use berth_agent_protocol::{BuildOrder, BuildReport};
+use berth_types::builds::{BuildFailure, BuildRecipe, BuildResult};
 use berth_types::{
     BindMount, ContainerImage, DirectoryUpload, JobEnvironment, SecretValue, TaskSecret,
     UnixAccount,
@@ -18,8 +20,24 @@ convert! { ContainerImage: From<v1::Image> { source, pinned, mounts } }
 convert! {
     JobEnvironment: From<v1::Setup> {
         output, error, append, upload, download, datasets, secrets, secret_files, image, account,
+        build,
     }
 }
+
+convert! {
+    BuildRecipe: From<v1::BuildRecipe> {
+        directory, file, script, inputs, timeout_ms, source_dirs,
+        archive: or_default,
+    }
+}
+
+convert! { BuildOrder: TryFrom<v1::BuildOrder> { environment, launch: required, resolution } }
+
+convert! { BuildReport: From<v1::BuildReport> { cached, running, ended } }
+
+convert! { BuildResult: From<v1::BuildResult> { environment, resolution, failure } }
+
+convert! { BuildFailure: From<v1::BuildFailure> { reason, node_fault } }
 
 convert! { field TaskSecret as v1::TaskSecret }
 

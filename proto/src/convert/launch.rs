@@ -125,6 +125,7 @@ fn header_only(directive: &v1::Directive) -> v1::Directive {
         knows_resizing: directive.knows_resizing,
         knows_epilogs: directive.knows_epilogs,
         knows_stores: directive.knows_stores,
+        knows_builds: directive.knows_builds,
         reboot: directive.reboot,
         ..v1::Directive::default()
     }
@@ -221,7 +222,7 @@ convert! {
         node_gpus,
         rules: or_default,
         time_limit_ms, ports, element, setup, secrets, submitted_ms, origin, watch,
-        usable_millicpu, queue, batch, joins, gradient_compression, stores,
+        usable_millicpu, queue, batch, joins, gradient_compression, stores, environment,
         peers = wire.peers.into_iter().map(GroupPorts::try_from).collect::<Result<_, _>>()?,
     }
 }

@@ -37,6 +37,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_scripts: spec.admission.capabilities.scripts,
             takes_object_store: spec.admission.capabilities.object_store,
             takes_s3_datasets: spec.admission.capabilities.s3_datasets,
+            takes_builds: spec.admission.capabilities.builds,
             only_pods: spec.admission.only_pods,
             spot: spec.admission.spot,
             exclusive_gpus: spec.admission.exclusive_gpus,
@@ -89,6 +90,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                     scripts: wire.takes_scripts,
                     object_store: wire.takes_object_store,
                     s3_datasets: wire.takes_s3_datasets,
+                    builds: wire.takes_builds,
                 },
             },
         };

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::EnvironmentId;
+
 /// Maximum number of users that a node can be restricted to.
 pub const MAX_NODE_USERS: usize = 16;
 
@@ -26,6 +28,9 @@ pub struct AgentCapabilities {
     /// The agent reads `s3://` datasets itself, with the user's keys, instead of passing them to the program.
     #[serde(default)]
     pub s3_datasets: bool,
+    /// Builds of environments.
+    #[serde(default)]
+    pub builds: bool,
 }
 
 /// Describes which jobs a node accepts.
@@ -75,6 +80,9 @@ pub struct AdmissionNeeds {
     /// The job may run on spot nodes.
     #[serde(default)]
     pub spot: bool,
+    /// The environment that a node must have built. A node that lacks it still admits the job.
+    #[serde(default)]
+    pub environment_id: Option<EnvironmentId>,
 }
 
 /// The only user of an agent that runs in a pod. No account has such a name, so masters of any release send it no job.
@@ -132,6 +140,8 @@ impl NodeAdmission {
             Some("the agent is not root, and takes jobs of its own account alone")
         } else if required.files && !supported.files {
             Some("the agent is too old for output files, uploads, secrets, datasets and images")
+        } else if required.builds && !supported.builds {
+            Some("the agent is too old for `setup`")
         } else if required.images && !supported.images {
             Some("no container runtime is installed (Apptainer, podman or enroot)")
         } else if required.datasets && !supported.datasets {

@@ -1,4 +1,4 @@
-//! Newtypes for ids. Apart from node names, all identities are counters assigned by the replicated state.
+//! Newtypes for ids. Apart from node names and environments, all identities are counters assigned by the replicated state.
 
 use std::fmt;
 
@@ -49,4 +49,9 @@ counter_id!(
     /// A task's number within its attempt, from 0; what frameworks call the global rank.
     Rank,
     u32
+);
+counter_id!(
+    /// Identifies a built environment: a hash of its user, recipe and image.
+    EnvironmentId,
+    u64
 );

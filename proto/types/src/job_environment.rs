@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::builds::BuildRecipe;
 use crate::job_inputs::{MAX_SOURCE_BYTES, is_sha256};
 use crate::output_pattern::OutputPlaceholders;
 use crate::secret::validate_variable_name;
@@ -35,6 +36,9 @@ pub struct JobEnvironment {
     pub image: Option<ContainerImage>,
     /// The user's Unix account, on clusters whose masters send it.
     pub account: Option<UnixAccount>,
+    /// The job file's `setup`.
+    #[serde(default)]
+    pub build: Option<BuildRecipe>,
 }
 
 /// A directory as an archive that masters keep in chunks.
@@ -65,9 +69,17 @@ impl JobEnvironment {
         AgentCapabilities {
             files: *self != only_account,
             images: self.image.is_some(),
+            builds: self.build.is_some(),
             datasets: !self.datasets.is_empty(),
             ..AgentCapabilities::default()
         }
+    }
+
+    /// The archives that masters keep for the job.
+    pub fn archives(&self) -> impl Iterator<Item = &DirectoryUpload> {
+        self.upload
+            .iter()
+            .chain(self.build.iter().map(|build| &build.archive))
     }
 
     pub fn secret_names(&self) -> impl Iterator<Item = &String> {
@@ -84,6 +96,15 @@ impl JobEnvironment {
         if let Some(image) = &self.image {
             texts.push(&image.source);
             texts.extend(image.mounts.iter().flat_map(|m| [&m.source, &m.target]));
+        }
+        if let Some(build) = &self.build {
+            texts.extend([
+                &build.directory,
+                &build.file,
+                &build.script,
+                &build.archive.directory,
+            ]);
+            texts.extend(build.inputs.iter().chain(&build.source_dirs));
         }
         texts.into_iter().map(String::len).sum()
     }
@@ -111,6 +132,9 @@ impl JobEnvironment {
         self.validate_files(spec, errors);
         self.validate_secrets(spec, errors);
         self.validate_datasets(has_placeholders, errors);
+        if let Some(build) = &self.build {
+            build.collect_errors(spec, errors);
+        }
         if let Some(image) = &self.image {
             image.collect_errors(errors);
             if spec.start_now {

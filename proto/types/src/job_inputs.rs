@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
+use crate::builds::BuildUpdate;
 use crate::{JobId, UnixAccount};
 
 /// Maximum number of cached datasets that masters track per node.
@@ -11,7 +12,7 @@ pub const MAX_STORED_DATASETS: usize = 64;
 /// Longest path or URL of a dataset.
 pub const MAX_SOURCE_BYTES: usize = 400;
 
-/// An update about images or cached datasets. Stored in the log, so variants are append-only.
+/// An update about images, cached datasets or built environments. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InputUpdate {
     /// The import of a job's image has succeeded or failed.
@@ -27,6 +28,7 @@ pub enum InputUpdate {
         /// The datasets' paths or URLs.
         sources: Vec<String>,
     },
+    Build(BuildUpdate),
 }
 
 /// A pending import of a job's image.

@@ -85,6 +85,7 @@ impl JobSpec {
     /// The first cluster version that supports everything in this spec. Older masters would ignore the newer settings.
     pub fn min_cluster_version(&self) -> u32 {
         if self.has_slices()
+            || self.build_recipe().is_some()
             || self.needs_checkpoint_store()
             || self.spot
             || self.finish_by_ms > 0

@@ -12,6 +12,7 @@ pub mod admission;
 pub mod array;
 pub mod attempt;
 pub mod batch_size;
+pub mod builds;
 pub mod cause;
 pub mod checkpoint;
 pub mod checkpoint_watch;
@@ -109,7 +110,7 @@ pub use health::{
     HealthFinding, HealthLogEntry, HealthOrder, HealthStage, HealthSymptom, HealthView,
 };
 pub use host::{HostReport, IsolationKind, NodeHook, TaskIsolation};
-pub use id::{Epoch, JobId, MasterId, NodeId, Rank};
+pub use id::{EnvironmentId, Epoch, JobId, MasterId, NodeId, Rank};
 pub use identity::{AccessRole, CertIdentity, CertificateGrant, CertificateView, JoinToken};
 pub use image::{BindMount, ContainerImage, ImageSource};
 pub use job::{

@@ -128,12 +128,18 @@ impl ClusterCapacity {
             // A node that some job requests or excludes by name needs a class of its own.
             let name = record.is_named.then_some(&*spec.name);
             let class = *class_ids
-                .entry(NodeClassKey { spec, name })
+                .entry(NodeClassKey {
+                    spec,
+                    name,
+                    environments: &record.environments,
+                })
                 .or_insert_with(|| {
                     classes.push(NodeClass {
                         spec: Arc::clone(spec),
                         node_count: 0,
                         nvlink_groups: nvlink_groups(spec),
+                        environments: Arc::clone(&record.environments),
+                        assumes_builds: false,
                     });
                     u32::try_from(classes.len() - 1).unwrap_or(u32::MAX)
                 });
@@ -211,6 +217,14 @@ impl ClusterCapacity {
             access: NodeAccess::Later,
             ..self
         }
+    }
+
+    /// Lets shapes match the nodes that have yet to build their environment. Call it before any shape is interned.
+    pub(crate) fn assuming_builds(mut self) -> Self {
+        for class in &mut self.classes {
+            class.assumes_builds = true;
+        }
+        self
     }
 
     /// Runs `trial` without marking any node as touched. It must release everything that it allocates.

@@ -26,6 +26,8 @@
 //!   for jobs that the policy did not name.
 //! - **Policies predict runtimes, and the log bounds their effect.** A proposal carries `RuntimePredictions`. Backfill
 //!   windows and users' overruns are in the state, so they hold under every policy and leader.
+//! - **Builds of environments follow a second plan**, in which every node has them. A separate rule for choosing nodes
+//!   would have to repeat limits, topology, preemption and growth.
 
 pub mod estimate;
 pub mod goodput;
@@ -33,6 +35,7 @@ pub mod policy;
 
 mod backfill;
 mod background;
+mod builds;
 mod capacity;
 mod deadlines;
 mod evict;
@@ -52,6 +55,7 @@ mod teams;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::PlanBundle;
+use berth_types::builds::BuildUpdate;
 use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
@@ -199,6 +203,8 @@ pub struct Plan {
     pub declined: BTreeSet<JobId>,
     /// Pending jobs that are kept off rented on-demand nodes at the policy's wish.
     pub waits_for_spot: BTreeSet<JobId>,
+    /// Builds of environments to start or to reset.
+    pub builds: Vec<BuildUpdate>,
     pub stats: PlanStats,
 }
 
@@ -240,6 +246,8 @@ pub struct PlanStats {
 #[derive(Debug, Default)]
 pub struct Planner {
     cache: CapacityCache,
+    /// The capacity for [`plan_builds`](Self::plan_builds).
+    build_cache: Option<CapacityCache>,
     index: JobIndex,
     background: BackgroundPassState,
     /// The work that the current round skips.
@@ -310,6 +318,7 @@ impl Planner {
             learned_state,
             ..self.plan(view, &proposal, limits)
         };
+        self.plan_builds(view, &proposal, limits, &mut plan);
         if let Some(background) = background {
             background.merge_into(view, &mut plan);
         }

@@ -185,6 +185,11 @@ impl<'a> SchedulingRound<'a> {
     }
 
     pub(crate) fn run(mut self, proposal: &'a Proposal, skipped: SkippedWork) -> Plan {
+        self.schedule(proposal, skipped);
+        self.finish()
+    }
+
+    pub(crate) fn schedule(&mut self, proposal: &'a Proposal, skipped: SkippedWork) {
         self.explains_waits = self.limits.explain && skipped.full_pass_until_ms.is_none();
         // A round that lends GPUs must see the whole queue first.
         if skipped.lending
@@ -235,7 +240,6 @@ impl<'a> SchedulingRound<'a> {
         {
             self.request_round_by(self.view.now_ms + 1);
         }
-        self.finish()
     }
 
     /// Asks for another round no later than `at_ms`.
@@ -313,11 +317,14 @@ impl<'a> SchedulingRound<'a> {
     /// Counts a refused bundle. If a guarantee may have caused the refusal, tries to start its jobs individually
     /// instead.
     fn on_refused(&mut self, actions: &[PolicyAction], proposal: &Proposal) {
+        let state = &self.view.state;
+        // Not all policies know which nodes have a job's environment.
+        let mut affected = actions.iter().filter_map(|action| state.job(action.job()));
+        self.has_overruled |= affected.any(|job| job.spec.environment_id().is_some());
         if !self.has_overruled {
             self.plan.stats.refused += 1;
             return;
         }
-        let state = &self.view.state;
         let starts = actions.iter().filter(|action| is_start(action));
         let mut jobs: Vec<_> = starts
             .filter_map(|action| state.job(action.job()))

@@ -15,6 +15,7 @@
 //!
 //! Each of the other modules adds one feature to that exchange.
 
+mod builds;
 mod checkpoint_copies;
 mod checkpoint_intervals;
 mod directives;

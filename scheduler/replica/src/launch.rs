@@ -589,6 +589,7 @@ fn build_launch(
         queue: spec.queue.clone(),
         joins: false,
         stores: layout.dataset_stores.clone(),
+        environment: spec.environment_id(),
         gradient_compression: spec.gradient_compression,
     };
     world::apply_role(launch, layout, spec, &spec.groups[group])

@@ -306,6 +306,7 @@ impl Leader<'_> {
             self.proposals
                 .push(Command::RejectJob { job, reason }, None);
         }
+        self.propose_builds(plan.builds);
         self.propose_bundles(plan.bundles);
     }
 

@@ -42,6 +42,7 @@ pub(crate) async fn logs(
         return Ok(Box::pin(stream.into_inner()));
     }
 
+    let mut request = request.into_inner();
     let (source, whereabouts) = match shared.call(call).await {
         Ok(ApiResponse::Logs {
             node,
@@ -49,7 +50,12 @@ pub(crate) async fn logs(
             epoch,
             live,
             whereabouts,
+            build_job,
         }) => {
+            if let Some(job) = build_job {
+                request.job = job.0;
+                request.rank = 0;
+            }
             let source = v1::LogSource {
                 attempt: epoch.0,
                 node: node.0,
@@ -61,7 +67,6 @@ pub(crate) async fn logs(
         Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
         Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
     };
-    let request = request.into_inner();
     convert::decode_log_stream(request.stream)?;
     let saved = || SavedOutput {
         shared: shared.clone(),

@@ -253,7 +253,14 @@ fn private_job(event: &ClusterEvent) -> Option<JobId> {
 fn may_quote_job(state: JobState, reason: &str) -> bool {
     state.is_final()
         || state == JobState::Stopping
-        || ["BeginTime", "Replicas", "RoleNotReady", "StoreUnavailable"].contains(&reason)
+        || [
+            "BeginTime",
+            "Replicas",
+            "RoleNotReady",
+            "Setup",
+            "StoreUnavailable",
+        ]
+        .contains(&reason)
 }
 
 /// Returns `None` if the job cannot be looked up.

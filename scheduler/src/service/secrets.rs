@@ -23,7 +23,8 @@ pub(super) struct SecretsService(pub(super) MasterContext);
 pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Directive) {
     // Loading reads a file, so do it only once, and only if a task has secrets.
     let mut loaded_keys = None;
-    for launch in &mut directive.launch {
+    let builds = directive.builds.iter_mut().map(|order| &mut order.launch);
+    for launch in directive.launch.iter_mut().chain(builds) {
         if launch.secrets.is_empty() {
             continue;
         }

@@ -282,11 +282,11 @@ impl SpecResolver {
         if let Some(image) = &mut environment.image {
             image.pinned.clear();
         }
-        if let Some(upload) = &environment.upload
-            && !self.checked_uploads.contains(&upload.index)
-        {
-            check_upload(shared, &spec.user, &upload.index).await?;
-            self.checked_uploads.insert(upload.index.clone());
+        for upload in environment.archives() {
+            if !self.checked_uploads.contains(&upload.index) {
+                check_upload(shared, &spec.user, &upload.index).await?;
+                self.checked_uploads.insert(upload.index.clone());
+            }
         }
         spec.setup = (environment != JobEnvironment::default()).then(|| Arc::new(environment));
         Ok(())

@@ -230,6 +230,9 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "spot",
     "finish_by_ms",
     "idle_timeout_ms",
+    "build",
+    "builds",
+    "environment_id",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same

@@ -242,7 +242,7 @@ pub enum Command {
     ChangeJob(JobCommand),
     /// Sets or deletes a secret.
     ChangeSecret(SecretChange),
-    /// Records that an image was imported, or that a node's datasets have changed.
+    /// Records that an image was imported, or that a node's datasets or environments have changed.
     RecordSupply(InputUpdate),
     /// Accepts several jobs atomically.
     SubmitWorkflow(WorkflowSubmission),
@@ -501,6 +501,7 @@ impl Command {
         match self {
             // The version of these commands depends on their contents.
             Command::ApplyConfig(config, _) => config_since(config),
+            Command::RecordSupply(InputUpdate::Build(_)) => RELEASE_0_5,
             Command::RegisterNode { spec, .. } if spec.cloud.is_some() => RELEASE_0_5,
             Command::RecordPods(report) => report.min_cluster_version().max(RELEASE_0_3),
             Command::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,

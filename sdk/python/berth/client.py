@@ -98,14 +98,17 @@ class Client:
 
 def _from_here(job: Mapping[str, Any]) -> dict[str, Any]:
     """The keys for a file that lies elsewhere than the caller."""
-    own = _with_whole_upload(job)
+    own = _with_whole_paths(job)
     if isinstance(job.get("jobs"), Mapping):
-        own["jobs"] = {key: _with_whole_upload(one) for key, one in job["jobs"].items()}
+        own["jobs"] = {key: _with_whole_paths(one) for key, one in job["jobs"].items()}
     uploads = any("upload" in one for one in (own, *own.get("jobs", {}).values()))
     return own if uploads else {"work_dir": os.getcwd(), **own}
 
 
-def _with_whole_upload(job: Mapping[str, Any]) -> dict[str, Any]:
+def _with_whole_paths(job: Mapping[str, Any]) -> dict[str, Any]:
+    if setup := job.get("setup"):
+        table = setup if isinstance(setup, Mapping) else {"file": setup}
+        job = {**job, "setup": {**table, "dir": os.path.abspath(os.path.expanduser(table.get("dir", ".")))}}
     upload = job.get("upload")
     if isinstance(upload, (str, os.PathLike)) and not os.fspath(upload).startswith(("~", "$")):
         return {**job, "upload": os.path.abspath(upload)}

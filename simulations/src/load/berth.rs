@@ -326,6 +326,9 @@ fn replay_spec(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
     spec.env.clear();
     spec.service = None;
     spec.pods = None;
+    if let Some(setup) = &mut spec.setup {
+        Arc::make_mut(setup).build = None;
+    }
     for group in &mut spec.groups {
         group.needs.pod_selector = 0;
     }

@@ -30,11 +30,19 @@ pub(super) fn job_section(spec: &JobSpec) -> String {
         .datasets
         .iter()
         .map(|(name, source)| format!("{name}={source}"));
+    let setup = environment.build.as_ref().map(|recipe| {
+        if recipe.file.is_empty() {
+            "a script".to_owned()
+        } else {
+            recipe.file.clone()
+        }
+    });
     field_list(&[
         ("account", or_empty(account)),
         ("image", image.source),
         ("pinned", image.pinned),
         ("mounts", join(&image.mounts, " ")),
+        ("setup", or_empty(setup)),
         ("upload", or_empty(upload)),
         ("download", environment.download.join(" ")),
         ("output", environment.output.clone()),

@@ -47,13 +47,13 @@ pub(super) fn warn_of_missing<'a>(specs: impl IntoIterator<Item = &'a JobSpec>) 
     }
 }
 
-/// Gives the job the submitter's active venv or Conda environment, unless the job has an image or sets its own.
+/// Gives the job the submitter's active venv or Conda environment, unless the job brings or names its own.
 pub(super) fn inherit_virtual_env(spec: &mut JobSpec, submitter: &EnvVars) {
-    let has_image = spec
+    let brings_own = spec
         .setup
         .as_ref()
-        .is_some_and(|setup| setup.image.is_some());
-    if has_image || spec.env.contains_key(VENV) || spec.env.contains_key(CONDA) {
+        .is_some_and(|setup| setup.image.is_some() || setup.build.is_some());
+    if brings_own || spec.env.contains_key(VENV) || spec.env.contains_key(CONDA) {
         return;
     }
     let path = submitter.get("PATH").map_or("", String::as_str);

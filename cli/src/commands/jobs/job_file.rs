@@ -49,6 +49,7 @@ pub(super) async fn with_overrides(
 ) -> Result<JobSpec, CliError> {
     let mut changed = amend(spec, options.overrides, current_dir()?)?;
     resolve_in_job(client, &mut changed).await?;
+    super::upload::send_build_inputs(client, &mut changed).await?;
     if options.sets("upload") {
         super::upload::send(client, [&mut changed], /* assume_yes */ false).await?;
     }

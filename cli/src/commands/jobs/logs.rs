@@ -9,6 +9,7 @@ use berth_client::lookup::find;
 use berth_client::workers::{LabelledSink, MAX_FOLLOWED, count_with_output};
 use berth_client::{Client, Error};
 use berth_proto::v1::{LogStream, LogsRequest};
+use berth_types::builds::{BUILD_EPOCH, FAILED_REASON, PENDING_REASON};
 use berth_types::{ApiError, Epoch, ErrorKind, JobView};
 use futures_util::stream::{self, StreamExt};
 
@@ -37,7 +38,7 @@ pub(crate) async fn show(context: &CommandContext, args: &LogsArgs) -> CliResult
     };
     let request = LogsRequest {
         job: job.id.0,
-        attempt: args.attempt,
+        attempt: args.attempt.or_else(|| build_attempt(&job)),
         rank: args.rank,
         stream: stream.into(),
         follow: args.follow,
@@ -76,6 +77,12 @@ pub(crate) async fn show(context: &CommandContext, args: &LogsArgs) -> CliResult
         cause::print_failure(&client, &job, epoch, shown_rank).await;
     }
     Ok(0)
+}
+
+/// Selects the log of the job's setup, if it has failed or the job has no other yet.
+fn build_attempt(job: &JobView) -> Option<u32> {
+    let is_first = job.reason == PENDING_REASON && newest_attempt(job).is_none();
+    (is_first || job.reason == FAILED_REASON).then_some(BUILD_EPOCH.0)
 }
 
 /// Explains why a log was not found, if the job's record shows a reason.

@@ -171,6 +171,7 @@ fn check_flags(args: &RunArgs) -> Result<(), CliError> {
         ("qos", args.accounting.qos.is_some()),
         ("launcher", args.launcher.is_some()),
         ("image", args.image.is_some()),
+        ("setup", args.setup.is_some()),
         ("upload", args.upload.is_some()),
         ("spot", args.rental.spot),
         ("deadline", args.rental.deadline.is_some()),

@@ -238,6 +238,7 @@ fn keys_from_flags(args: &RunArgs) -> Value {
         ("time_limit", &time_limit),
         ("queue", &args.queue),
         ("image", &args.image),
+        ("setup", &args.setup),
         ("upload", &args.upload),
     ];
     for (key, value) in optional_keys {

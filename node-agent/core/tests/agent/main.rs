@@ -1,6 +1,7 @@
 //! Tests of the agent core without a daemon: scripted scenarios, and invariants checked against a model.
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
+mod builds;
 mod durable;
 mod gpus;
 mod harness;

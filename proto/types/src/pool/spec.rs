@@ -204,6 +204,7 @@ impl InstanceShape {
             scripts: true,
             object_store: true,
             s3_datasets: true,
+            builds: true,
         };
         node
     }

@@ -21,9 +21,18 @@ pub struct CapacityCache {
     capacity: Option<ClusterCapacity>,
     /// The capacity of the empty cluster, built on first use.
     empty_cluster: Option<ClusterCapacity>,
+    /// See [`ClusterCapacity::assuming_builds`].
+    assumes_builds: bool,
 }
 
 impl CapacityCache {
+    pub(crate) fn assuming_builds() -> Self {
+        Self {
+            assumes_builds: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns the current free capacity. The caller must [put it back](Self::put_back).
     pub fn take(&mut self, state: &State) -> ClusterCapacity {
         let previous = std::mem::replace(&mut self.nodes, state.nodes.clone());
@@ -37,7 +46,12 @@ impl CapacityCache {
             }
         }
         self.empty_cluster = None;
-        ClusterCapacity::from_state(state)
+        let capacity = ClusterCapacity::from_state(state);
+        if self.assumes_builds {
+            capacity.assuming_builds()
+        } else {
+            capacity
+        }
     }
 
     /// Stores the capacity from [`take`](Self::take) again. It may have allocations, but no closed nodes.
@@ -53,10 +67,15 @@ impl CapacityCache {
     /// Returns the capacity as if nothing ran. The caller must not allocate from it.
     pub(crate) fn empty_cluster(&mut self) -> &mut ClusterCapacity {
         self.empty_cluster.get_or_insert_with(|| {
-            ClusterCapacity::from_nodes(
+            let capacity = ClusterCapacity::from_nodes(
                 self.nodes.values().filter(|node| node.is_schedulable()),
                 CapacityMode::Empty,
-            )
+            );
+            if self.assumes_builds {
+                capacity.assuming_builds()
+            } else {
+                capacity
+            }
         })
     }
 }
@@ -84,6 +103,7 @@ fn apply_node_change(
     new.is_schedulable()
         && old.spec == new.spec
         && old.is_named == new.is_named
+        && old.environments == new.environments
         && old.host_capacity() == new.host_capacity()
         && gpus.all(|(old, new)| old.blocked == new.blocked && old.foreign == new.foreign)
 }

@@ -4,8 +4,9 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::NodeSpec;
+use berth_state::{BuildPhase, BuildPhases};
 use berth_types::units::pluralise;
+use berth_types::{EnvironmentId, NodeSpec};
 
 /// GPU indexes of a node by NVLink group.
 pub(crate) type NvlinkGroups = Vec<Vec<u16>>;
@@ -17,9 +18,20 @@ pub(crate) struct NodeClass {
     pub(crate) spec: Arc<NodeSpec>,
     pub(crate) node_count: u32,
     pub(crate) nvlink_groups: Arc<NvlinkGroups>,
+    pub(crate) environments: Arc<BuildPhases>,
+    /// Whether environments that the nodes could build count as present.
+    pub(crate) assumes_builds: bool,
 }
 
 impl NodeClass {
+    pub(crate) fn has_environment(&self, id: EnvironmentId) -> bool {
+        match self.environments.get(&id) {
+            Some(BuildPhase::Ready) => true,
+            Some(BuildPhase::Paused) => false,
+            Some(BuildPhase::Building | BuildPhase::Missing) | None => self.assumes_builds,
+        }
+    }
+
     /// Returns text such as `with 8 a100 GPUs`.
     pub(crate) fn describe(&self) -> String {
         let mut counts: Vec<(&str, usize)> = Vec::new();
@@ -54,6 +66,7 @@ pub(crate) struct NodeClassKey<'a> {
     pub(crate) spec: &'a NodeSpec,
     /// The node's name, if some job names it.
     pub(crate) name: Option<&'a str>,
+    pub(crate) environments: &'a BuildPhases,
 }
 
 impl NodeClassKey<'_> {
@@ -73,6 +86,7 @@ impl Ord for NodeClassKey<'_> {
             .then_with(|| self.spec.admission.cmp(&other.spec.admission))
             .then_with(|| self.spec.cloud.cmp(&other.spec.cloud))
             .then_with(|| self.name.cmp(&other.name))
+            .then_with(|| self.environments.cmp(other.environments))
     }
 }
 

@@ -62,10 +62,17 @@ impl GpuMatch {
         let by_class = |group| {
             classes
                 .iter()
-                .map(|class| Self::for_node(group, &class.spec))
+                .map(|class| Self::for_class(group, class))
                 .collect()
         };
         groups.iter().map(by_class).collect()
+    }
+
+    fn for_class(group: &GroupSpec, class: &NodeClass) -> Self {
+        match group.needs.environment_id {
+            Some(id) if !class.has_environment(id) => GpuMatch::No,
+            _ => Self::for_node(group, &class.spec),
+        }
     }
 
     pub(crate) fn for_node(group: &GroupSpec, node: &NodeSpec) -> Self {

@@ -1,9 +1,11 @@
 //! A hypothetical cluster, for trying out extra nodes, queue moves and plans.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use berth_state::apply::apply;
 use berth_state::command::{Command, LogEntry, PlanBundle, ProposalTag};
+use berth_state::{BuildPhase, BuildPhases};
 use berth_types::{JobId, NodeId, NodeSpec};
 
 use crate::policy::{ClusterSnapshot, NodePool};
@@ -62,7 +64,23 @@ impl WhatIfCluster {
             self.view.state.node_ids.remove(&spec.name);
             added.extend(self.add_node(spec));
         }
+        self.assume_builds(added.iter().copied());
         added
+    }
+
+    /// Gives these nodes every environment, since no node is rented to save a build.
+    pub fn assume_builds(&mut self, nodes: impl Iterator<Item = NodeId>) {
+        let state = &mut self.view.state;
+        if state.environments.is_empty() {
+            return;
+        }
+        let ready = state.environments.keys().map(|id| (*id, BuildPhase::Ready));
+        let ready = Arc::new(BuildPhases::from_iter(ready));
+        for id in nodes {
+            if let Some(node) = state.nodes.get_mut(&id) {
+                Arc::make_mut(node).environments = Arc::clone(&ready);
+            }
+        }
     }
 
     /// Applies starts and evictions. Rejected bundles have no effect.

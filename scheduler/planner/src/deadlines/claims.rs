@@ -232,7 +232,8 @@ impl<'a> OfferingSupply<'a> {
         Self {
             pool,
             offering,
-            capacity: ClusterCapacity::from_nodes(nodes.iter(), CapacityMode::Current),
+            capacity: ClusterCapacity::from_nodes(nodes.iter(), CapacityMode::Current)
+                .assuming_builds(),
             unlaunched: nodes.iter().skip(present).map(|node| node.id).collect(),
             recorded: recorded.cloned().collect(),
             launch_users: BTreeMap::new(),

@@ -58,6 +58,8 @@ pub enum WaitCode {
     PoolSpendingLimit,
     /// The policy waits for spot capacity.
     WaitingForSpot,
+    /// The job's nodes have yet to build its environment.
+    Setup,
     /// A team, QOS or queue setting blocks the job. Holds Slurm's name for the reason.
     Team(&'static str),
 }
@@ -85,6 +87,7 @@ impl WaitCode {
             WaitCode::PoolMaxNodes => "PoolMaxNodes",
             WaitCode::PoolSpendingLimit => "PoolSpendingLimit",
             WaitCode::WaitingForSpot => "WaitingForSpot",
+            WaitCode::Setup => berth_types::builds::PENDING_REASON,
             WaitCode::Team(code) => code,
         }
     }
@@ -102,7 +105,7 @@ pub struct WaitReason {
     pub code: WaitCode,
     /// Human-readable text, shared by jobs that wait for the same reason.
     pub text: Arc<str>,
-    /// What would let the job start, if it waits for a pool. The state alone does not tell that.
+    /// What would let the job start, if it waits for a pool or a build. The state alone does not tell that.
     pub remedy: Option<Arc<str>>,
 }
 

@@ -57,7 +57,7 @@ pub fn explain_job(
             state,
             now_ms,
             plan_reason,
-            job,
+            job: &crate::builds::without_environment(job),
         }
         .explain(),
     }
@@ -155,7 +155,7 @@ struct WaitDiagnosis {
 }
 
 impl WaitDiagnosis {
-    /// `None` unless the reason is a pool's.
+    /// `None` unless the reason is a pool's or a build's.
     fn for_pool(reason: &WaitReason) -> Option<Self> {
         Some(Self::new(
             reason.code,

@@ -280,6 +280,8 @@ mod tests {
             nvlink_groups: nvlink_groups(&spec),
             spec: spec.into(),
             node_count: 1,
+            environments: Default::default(),
+            assumes_builds: false,
         };
         let free = NodeFreeResources {
             gpus: vec![WHOLE_GPU; 3],

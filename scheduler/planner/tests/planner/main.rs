@@ -1,6 +1,7 @@
 //! Tests of the planner: golden scripts, property tests over random clusters, and bounds on waiting time.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // tests read golden files and UPDATE_GOLDEN
 
+mod builds;
 mod cost;
 mod datasets;
 mod deadlines;

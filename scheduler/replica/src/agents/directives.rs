@@ -20,7 +20,7 @@ use super::session::NodeSession;
 use super::standbys::StandbyTracker;
 use super::task_validity::is_awaited;
 use super::uploads::UploadTracker;
-use super::{orphans, speculation};
+use super::{builds, orphans, speculation};
 use crate::Effect;
 use crate::launch::{self, LaunchBuilder, task_key};
 use crate::leader::Leader;
@@ -36,6 +36,7 @@ const UNRESUMABLE_REASON: &str = "the node cannot fetch its checkpoint, since it
 impl Leader<'_> {
     /// Recomputes the pending directives of all dirty nodes.
     fn refresh_dirty_nodes(&mut self) {
+        self.record_evicted_environments();
         let now_ms = self.now_ms;
         let agents = &mut *self.agents;
         let mut context = DirectiveContext {
@@ -113,6 +114,7 @@ impl Leader<'_> {
                 reboot: rebooting_incarnation(self.state, session).unwrap_or(0),
                 knows_resizing: self.state.cluster_version >= RELEASE_0_3,
                 knows_stores: self.state.cluster_version >= RELEASE_0_5,
+                knows_builds: self.state.cluster_version >= RELEASE_0_5,
                 masters,
                 revoked,
                 revoked_people,
@@ -158,6 +160,8 @@ fn is_empty(directive: &Directive) -> bool {
         && directive.deliveries.is_empty()
         && directive.uploads.is_empty()
         && directive.cancel_uploads.is_empty()
+        && directive.builds.is_empty()
+        && directive.cancel_builds.is_empty()
 }
 
 /// The parts of the leader's memory that decide when tasks checkpoint and stop.
@@ -268,6 +272,7 @@ fn refresh_node(
     let may_launch = may_launch(state, record, session);
     let mut added = speculation::refresh(launcher, record, session, may_launch);
     added |= orphans::queue_stops(state, record, session);
+    added |= builds::queue_orders(state, record, session);
     added |= context
         .standbys
         .refresh(launcher, record, session, context.now_ms);

@@ -140,6 +140,7 @@ impl Leader<'_> {
                 TaskEvent::Gpu(event) => self.on_gpu_event(id, event),
                 TaskEvent::Membership(key, membership) => self.on_membership(id, key, membership),
                 TaskEvent::Imports(key, imports) => self.on_imports(id, key, imports),
+                TaskEvent::Builds(report) => self.on_build_report(id, *report),
                 TaskEvent::Standbys(ready) => self.on_standbys(id, ready),
                 TaskEvent::CheckpointVerified { job, record, .. }
                     if self.is_regrouped_out(id, job, record.epoch) => {}

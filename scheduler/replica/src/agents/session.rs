@@ -63,6 +63,7 @@ pub(super) struct NodeSession {
     /// Jobs whose standby is ready; `None` if the agent does not support standbys.
     pub(super) ready_standbys: Option<BTreeSet<JobId>>,
     pub(super) sent_health_tests: BTreeSet<HealthCheck>,
+    pub(super) builds: super::builds::SessionBuilds,
     /// Whether the master addresses and revocations have to be sent.
     pub(super) peers_due: bool,
     /// The next directive, while it is being built.
@@ -146,6 +147,7 @@ fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec
         let abilities = &mut Arc::make_mut(&mut spec).admission.capabilities;
         abilities.object_store = false;
         abilities.s3_datasets = false;
+        abilities.builds = false;
     }
     if cluster_version < RELEASE_0_5 && (spec.hides_gpus || spec.admission.exclusive_gpus) {
         let spec = Arc::make_mut(&mut spec);

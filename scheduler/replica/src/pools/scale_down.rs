@@ -25,7 +25,8 @@ pub(super) fn nodes_to_release<'s>(
 
     let mut chosen = Vec::new();
     for node in serving {
-        let is_needed = keep.contains(&node.id) || nominated.contains(&node.id);
+        let is_needed =
+            keep.contains(&node.id) || nominated.contains(&node.id) || state.awaits_builds(node);
         if is_needed || node.drain.is_some() || !node.is_idle() {
             continue;
         }

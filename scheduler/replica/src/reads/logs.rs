@@ -1,7 +1,8 @@
 //! Locates a task's logs.
 
 use berth_api::Response;
-use berth_state::{CopyRole, Job, JobKind, State};
+use berth_state::{BuildLog, CopyRole, Job, JobKind, State};
+use berth_types::builds::BUILD_EPOCH;
 use berth_types::outputs::OutputWhereabouts;
 use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
@@ -11,6 +12,11 @@ use crate::errors::{not_found, use_kubectl_error};
 pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
     if let Some(error) = use_kubectl_error(job, "read their logs or run commands in them") {
         return Response::Error(error);
+    }
+    if epoch == Some(BUILD_EPOCH)
+        && let Some(log) = state.build_log(job)
+    {
+        return locate_build(state, log);
     }
     // After a restore from a backup, tasks may run that the job's record does not know. They have logs too.
     let orphan = state.orphan_attempt(job);
@@ -59,6 +65,18 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         epoch,
         live: current.is_some(),
         whereabouts: Box::new(whereabouts(state, job, epoch, node)),
+        build_job: None,
+    }
+}
+
+fn locate_build(state: &State, log: BuildLog) -> Response {
+    Response::Logs {
+        node: log.node,
+        node_name: state.name_of_node(log.node).unwrap_or_default().to_owned(),
+        epoch: BUILD_EPOCH,
+        live: false,
+        whereabouts: Box::default(),
+        build_job: Some(log.job),
     }
 }
 

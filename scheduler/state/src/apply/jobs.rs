@@ -2,6 +2,7 @@
 
 pub(super) mod admission;
 pub(super) mod arrays;
+mod builds;
 pub(super) mod changes;
 mod checkpoint_sources;
 mod deadlines;

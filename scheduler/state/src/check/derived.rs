@@ -34,6 +34,11 @@ fn check_indexes(state: &State, rebuilt: &State, report: &mut ViolationReport) {
         let expected = rebuilt.active.len();
         format!("{actual} jobs in the active index, {expected} have an attempt")
     });
+    report.expect(
+        rebuilt.environments == state.environments,
+        "ENVIRONMENT_INDEX",
+        || "the environments are not those that jobs need".to_owned(),
+    );
     let resizable_match = rebuilt.resizable == state.resizable;
     report.expect(resizable_match, "RESIZABLE_INDEX", || {
         format!("{:?} are not {:?}", state.resizable, rebuilt.resizable)

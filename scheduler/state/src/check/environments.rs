@@ -1,4 +1,4 @@
-//! Checks that no job is placed before its image is imported, and that secrets and datasets stay within their bounds.
+//! Checks that no job is placed before its image is imported, and that secrets, datasets and builds stay bounded.
 
 use berth_types::job_inputs::MAX_STORED_DATASETS;
 
@@ -20,6 +20,16 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     report.expect(state.secrets.len() <= MAX_SECRETS, "SECRET_COUNT", || {
         format!("{} secrets", state.secrets.len())
     });
+    for (id, record) in &state.environments {
+        let is_valid = !record.jobs.is_empty()
+            && record
+                .builds
+                .keys()
+                .all(|node| state.nodes.contains_key(node));
+        report.expect(is_valid, "ENVIRONMENTS", || {
+            format!("environment {id} has no job, or a build on an unknown node")
+        });
+    }
     for (node, sources) in &state.datasets {
         let is_valid = state.nodes.contains_key(node) && sources.len() <= MAX_STORED_DATASETS;
         report.expect(is_valid, "DATASETS", || {

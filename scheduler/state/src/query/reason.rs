@@ -247,6 +247,9 @@ pub(super) fn stop_reason(state: &State, end: &AttemptEnd) -> (&'static str, Str
 pub(super) fn final_reason(finished: &FinishedJob) -> &'static str {
     match finished.outcome {
         FinalOutcome::Completed => "",
+        FinalOutcome::Failed { .. } if finished.job.failed_build.is_some() => {
+            berth_types::builds::FAILED_REASON
+        }
         FinalOutcome::Failed { code: EXIT_UNKNOWN } => "JobLaunchFailure",
         FinalOutcome::Failed { .. } => "NonZeroExitCode",
         FinalOutcome::Cancelled => "Cancelled",

@@ -41,11 +41,12 @@ pub fn pending_imports(state: &State) -> Vec<ImageImport> {
 
 /// Returns the user and index of each upload that an unfinished job refers to.
 pub fn referenced_uploads(state: &State) -> Vec<(String, String)> {
-    let uploads = state.jobs.values().filter_map(|job| {
-        let upload = job.spec.setup.as_ref()?.upload.as_ref()?;
-        Some((&job.spec.user, &upload.index))
-    });
-    let unique: BTreeSet<_> = uploads.collect();
+    let mut unique = BTreeSet::new();
+    for job in state.jobs.values() {
+        for archive in job.spec.setup.iter().flat_map(|setup| setup.archives()) {
+            unique.insert((&job.spec.user, &archive.index));
+        }
+    }
     unique
         .into_iter()
         .map(|(user, index)| (user.clone(), index.clone()))

@@ -14,6 +14,7 @@ impl State {
     pub fn rebuild_derived(&mut self) {
         self.clear_derived();
         self.reset_nodes();
+        self.reset_environments();
         self.derive_tree();
         self.recount_tasks();
         let jobs: Vec<Arc<Job>> = self.jobs.values().cloned().collect();
@@ -76,6 +77,7 @@ impl State {
             node.ports.clear();
             node.quarantined = false;
             node.is_named = false;
+            node.environments = Arc::default();
             let spec = Arc::clone(&node.spec);
             self.node_ids.insert(spec.name.clone(), id);
             self.add_shape(&spec);

@@ -120,6 +120,9 @@ pub struct Job {
     /// When a hold or a dependency last stopped blocking its first start; 0 if none has.
     #[serde(default)]
     pub unblocked_ms: u64,
+    /// Set if the job has failed because its environment cannot be built.
+    #[serde(default)]
+    pub failed_build: Option<Box<super::BuildLog>>,
     /// As `idle_warned_ms`, for the job's own idle timeout.
     #[serde(default)]
     pub unused_warned_ms: Option<u64>,
@@ -262,6 +265,7 @@ impl Job {
             delay: JobDelay::default(),
             readiness: BTreeMap::new(),
             unblocked_ms: 0,
+            failed_build: None,
         }
     }
 

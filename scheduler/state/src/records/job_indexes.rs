@@ -26,6 +26,7 @@ impl State {
             dependents.insert(job.id);
         }
         self.count_node_references(job, true);
+        self.index_environment(job);
         for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
             self.pods.insert(pod.uid.clone(), job.id);
         }
@@ -44,6 +45,7 @@ impl State {
             return;
         };
         self.count_node_references(&job, false);
+        self.unindex_environment(&job);
         for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
             self.pods.remove(&pod.uid);
         }

@@ -8,6 +8,7 @@
 mod array;
 mod backfill;
 mod batch;
+mod builds;
 mod certificates;
 mod checkpointing;
 mod copies;
@@ -48,9 +49,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::{
-    AccessKey, CheckpointKey, ClusterEvent, DEFAULT_QUEUE, Epoch, FinalOutcome, JobId, JobSpec,
-    MasterId, MasterInfo, MeasuredUsage, NodeId, NodeReservation, QueueLimits, Rank, SealedSecret,
-    ServiceName, TaskPhase, TaskRecord,
+    AccessKey, CheckpointKey, ClusterEvent, DEFAULT_QUEUE, EnvironmentId, Epoch, FinalOutcome,
+    JobId, JobSpec, MasterId, MasterInfo, MeasuredUsage, NodeId, NodeReservation, QueueLimits,
+    Rank, SealedSecret, ServiceName, TaskPhase, TaskRecord,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
@@ -66,6 +67,8 @@ use crate::teams::TeamAccounting;
 pub use array::{ArrayStatus, element_spec};
 pub use backfill::{BackfillPhase, BackfillWindow};
 pub use batch::{BatchStatus, MAX_STEPS, SIGNAL_TTL_MS};
+pub(crate) use builds::environment_id_of;
+pub use builds::{BuildLog, BuildPhase, BuildPhases, EnvironmentRecord, NodeBuild};
 pub use certificates::{CertificateRecord, CertificateRegistry, Revocation, Revocations, TokenUse};
 pub use checkpointing::{CHECKPOINT_FRESH_MS, CheckpointStatus};
 pub use copies::CheckpointCopies;
@@ -267,6 +270,8 @@ pub struct State {
     /// The checkpoints that are spread over several nodes' local disks.
     #[serde(default, with = "persistent::map")]
     pub checkpoint_shards: OrdMap<CheckpointKey, Arc<ShardSet>>,
+    #[serde(default, with = "persistent::map")]
+    pub environments: OrdMap<EnvironmentId, EnvironmentRecord>,
 
     // Derived from the stored fields: `apply` updates these, and `rebuild_derived` computes them for a snapshot.
     /// Jobs that wait for resources, in queue order.

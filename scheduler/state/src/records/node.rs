@@ -108,6 +108,9 @@ pub struct Node {
     /// A pool's provider has confirmed the machine's end, and no other has registered under its name since.
     #[serde(default)]
     pub instance_ended: bool,
+    /// Derived from [`State::environments`].
+    #[serde(skip)]
+    pub environments: Arc<super::BuildPhases>,
 }
 
 /// The grace period after a restore. Agents may need the addresses of the new masters, and their tasks keep running
@@ -180,6 +183,7 @@ impl Node {
             orphans: BTreeSet::new(),
             orphan_ports: BTreeSet::new(),
             instance_ended: false,
+            environments: Arc::default(),
         }
     }
 

@@ -63,6 +63,7 @@ fn register_node(users: &[&str], has_runtime: bool) -> Command {
             scripts: false,
             object_store: false,
             s3_datasets: false,
+            builds: false,
         },
         ..NodeAdmission::default()
     };

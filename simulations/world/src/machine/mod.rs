@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_core::{AgentCore, Fence, KnownMasters, MasterSelector};
-use berth_types::{CheckpointCopyStore, CheckpointKey, MasterInfo, NodeSpec, TaskKey};
+use berth_types::{
+    CheckpointCopyStore, CheckpointKey, EnvironmentId, MasterInfo, NodeSpec, TaskKey,
+};
 
 use crate::master_host::MasterHost;
 pub(crate) use keeper::{MachineTime, NO_EXIT_CODE, SimKeeper, SimSpawnResult};
@@ -43,6 +45,9 @@ pub(crate) struct SimMachine {
     pub(crate) originals: BTreeMap<CheckpointKey, BTreeSet<u32>>,
     /// The ids of the agent's running uploads.
     pub(crate) uploads: BTreeSet<u64>,
+    /// When each environment is complete.
+    pub(crate) environments: BTreeMap<EnvironmentId, u64>,
+    pub(crate) has_failed_build: bool,
     /// How far the machine's clock is ahead of virtual time.
     pub(crate) skew_ms: u64,
     /// True while the agent looks for a master.
@@ -97,6 +102,8 @@ impl SimMachine {
             copies: BTreeSet::new(),
             originals: BTreeMap::new(),
             uploads: BTreeSet::new(),
+            environments: BTreeMap::new(),
+            has_failed_build: false,
             skew_ms,
             dialing: false,
             socket: 0,

@@ -159,6 +159,7 @@ impl ChaosSim<'_> {
         let copies = self.machines[index].copy_store();
         self.step_agent(index, AgentInput::CopyStore(copies));
         self.report_instance_to_agent(index);
+        self.load_environments(index);
     }
 
     /// Kills the agent's process. The keeper and the tasks survive.
@@ -295,6 +296,7 @@ impl ChaosSim<'_> {
             | AgentEffect::DeliverSignal { .. }
             | AgentEffect::LogStopCause { .. } => {}
             AgentEffect::StartStandby { key, .. } => self.start_standby(agent, key),
+            AgentEffect::Build(effect) => self.on_build_effect(agent, effect),
             AgentEffect::Probe(probe) => self.run_probe(agent, &probe),
             AgentEffect::RunCheck { check } => self.run_check(check, agent),
             AgentEffect::Disconnect { session } => self.on_disconnect(machine, session),

@@ -12,6 +12,7 @@
 
 pub(crate) mod agents;
 mod batch;
+mod builds;
 mod checkpoints;
 mod clients;
 mod cloud;

@@ -50,6 +50,10 @@ impl<'p> ChaosSim<'p> {
         super::resizing::add_elastic_jobs(&mut workload, &nodes, seed);
         super::batch::add_batch_jobs(&mut workload, &mut nodes, seed);
         super::roles::add_server_roles(&mut workload, &mut nodes, seed);
+        // Simulated instances build nothing.
+        if options.pool == PoolScenario::Scripts {
+            super::builds::add_setups(&mut workload, &mut nodes, seed);
+        }
         if options.gang > 0 {
             workload.add_gang(options.gang, &mut nodes);
         }

@@ -170,6 +170,7 @@ fn tie_breaker(row: &SlurmRow<'_>) -> Option<(u32, u64)> {
             | "PoolMaxNodes"
             | "PoolSpendingLimit"
             | "WaitingForSpot"
+            | "Setup"
     );
     let by_arrival = if is_queued { id.0 } else { u64::MAX - id.0 };
     (row.state() == "PENDING").then_some((row.job.position.unwrap_or(u32::MAX), by_arrival))

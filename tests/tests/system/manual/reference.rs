@@ -7,7 +7,7 @@ use super::page::repo_root;
 
 /// Top-level keys under "Environment and files".
 const FILE_KEYS: &str = "env env_from_submitter slurm_env gpu_binding work_dir output error append upload download \
-                         datasets secrets secret_files image mounts";
+                         datasets secrets secret_files setup image mounts";
 /// Top-level keys under "Start and end".
 const START_KEYS: &str = "time_limit expected signal grace begin start_now hold one_at_a_time after after_one_of \
                           after_delay if_unmet array max_failures parameters jobs";
@@ -69,8 +69,10 @@ fn job_file_page_matches_keys() {
     for key in keys::JOB.iter().chain(keys::GROUP) {
         // Skip `booking` and `live`, which have the same keys as `accounting` and `ready`.
         if !matches!(key.name, "booking" | "live")
-            && let ValueKind::Table(keys) | ValueKind::TableList(keys) | ValueKind::Probe(keys) =
-                key.kind
+            && let ValueKind::Table(keys)
+            | ValueKind::TableList(keys)
+            | ValueKind::Probe(keys)
+            | ValueKind::PathOrTable(keys) = key.kind
         {
             tables.push((key.name, key_table(keys)));
         }

@@ -381,6 +381,7 @@ impl NodeModel {
             | AgentEffect::Reboot
             | AgentEffect::StartStandby { .. }
             | AgentEffect::EndStandby { .. }
+            | AgentEffect::Build(_)
             | AgentEffect::Probe { .. }
             | AgentEffect::ShowStacks { .. }
             | AgentEffect::KillProcess { .. }

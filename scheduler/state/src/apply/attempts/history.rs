@@ -37,6 +37,7 @@ impl Transition<'_> {
             }
         });
         self.leave_service(id, outcome, &reason);
+        self.touch_abandoned_builds(id);
         self.state.unindex_job(id);
         let Some(job) = self.state.jobs.remove(&id) else {
             return;

@@ -8,6 +8,7 @@ use berth_types::object_store::dataset::is_s3;
 use berth_types::{AdmissionNeeds, JobEnvironment, JobId, JobSpec, NodeSpec};
 
 use crate::apply::transition::Transition;
+use crate::records::environment_id_of;
 use crate::{JobKind, State};
 
 impl State {
@@ -34,6 +35,7 @@ impl Transition<'_> {
             // Only the leader knows where the site's store is.
             site_store: spec.groups.iter().any(|group| group.needs.site_store),
             spot: spec.spot,
+            environment_id: environment_id_of(spec),
             ..AdmissionNeeds::default()
         };
         needs.capabilities.services =

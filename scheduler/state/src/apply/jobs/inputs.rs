@@ -8,6 +8,7 @@ use berth_types::{FinalOutcome, ImageSource, InputUpdate, JobId};
 use crate::apply::Rejection;
 use crate::apply::attempts::tasks::NO_EXIT_CODE;
 use crate::apply::transition::{Transition, truncate_reason};
+use crate::records::environment_id_of;
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_input_update(
@@ -15,6 +16,7 @@ impl Transition<'_> {
         update: &InputUpdate,
     ) -> Result<(), Rejection> {
         match update {
+            InputUpdate::Build(update) => self.update_build(update),
             InputUpdate::Imported { job, result } => {
                 // Successive leaders may both have imported the image. The first result wins.
                 if self.require_job(*job)?.spec.unpinned_image().is_none() {
@@ -52,7 +54,14 @@ impl Transition<'_> {
             if let Some(image) = setup.and_then(|setup| setup.image.as_mut()) {
                 pinned.clone_into(&mut image.pinned);
             }
+            let environment_id = environment_id_of(spec);
+            for group in &mut spec.groups {
+                group.needs.environment_id = environment_id;
+            }
         });
+        if let Some(record) = self.state.job(job).cloned() {
+            self.state.index_environment(&record);
+        }
         self.state.importing.remove(&job);
         self.job_event("job.imported", job, "has its image");
         self.update_eligibility(job);

@@ -171,6 +171,7 @@ impl Transition<'_> {
         state.node_reliability.remove(&id);
         state.copy_stores.remove(&id);
         state.datasets.remove(&id);
+        state.drop_builds_on(id);
         state.absences.nodes.remove(&id);
         state.reboots.remove(&id);
         self.resize_layouts();

@@ -66,6 +66,7 @@ impl Transition<'_> {
         state.health.remove(&id);
         state.reboots.remove(&id);
         state.datasets.remove(&id);
+        state.drop_builds_on(id);
         state.refresh_health(id);
         self.change_drain(id, None);
         Ok(())

@@ -216,7 +216,11 @@ impl<'a> BundleCapacity<'a> {
         let splits_exclusive_gpu = node.spec.admission.exclusive_gpus
             && group.needs.pod_selector == 0
             && placement.gpus.iter().any(|share| share.milligpu < MILLI);
-        if is_excluded || is_mismatch || is_refused || splits_exclusive_gpu {
+        let is_unbuilt = group
+            .needs
+            .environment_id
+            .is_some_and(|id| !node.has_environment(id));
+        if is_excluded || is_unbuilt || is_mismatch || is_refused || splits_exclusive_gpu {
             return Err(PlanError::WrongNode {
                 job: job.id,
                 node: node.id,
