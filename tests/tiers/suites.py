@@ -73,6 +73,8 @@ SUITES = (
             "examples/",
             "launchers/",
             "node-agent/core/src/env/",
+            "node-agent/src/daemon/builds.rs",
+            "node-agent/src/launch/build.sh",
             "policy/placement/",
             "sdk/python/",
             "simulations/rl/",

@@ -6,6 +6,7 @@ mod gymnasium;
 mod launchers;
 mod object_store;
 mod resizing;
+mod setup;
 mod single_worker;
 mod slurm;
 

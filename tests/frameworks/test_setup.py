@@ -1,0 +1,118 @@
+"""Jobs with `setup`, on real daemons with real uv and pip, and wheels from a directory."""
+
+import os
+import sys
+import unittest
+import zipfile
+from pathlib import Path
+from typing import Any
+
+from harness import Cluster, run, toml, until
+
+PYPROJECT = """
+project = { name = "study", version = "1", requires-python = ">=3.9", dependencies = ["dep"] }
+build-system = { requires = ["uv_build"], build-backend = "uv_build" }
+tool.uv = { no-index = true, find-links = ["wheels"] }
+"""
+
+
+def write_wheel(directory: Path, version: str) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    with zipfile.ZipFile(directory / f"dep-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("dep.py", f"print('dep {version}')")
+        wheel.writestr(f"dep-{version}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: dep\nVersion: {version}\n")
+        wheel.writestr(f"dep-{version}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"dep-{version}.dist-info/RECORD", "")
+
+
+class Setup(unittest.TestCase):
+    def setUp(self) -> None:
+        self.cluster = Cluster()
+        self.addCleanup(self.cluster.close)
+        self.cluster.start_masters({})
+        self.cluster.start_nodes(2, cpus=4, gpus=[{"model": "a100", "memory": "16GiB", "count": 2}])
+        self.dir = self.cluster.dir
+        self.project = self.dir / "project"
+        self.env = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "UV_CACHE_DIR": str(self.dir / "uv"), "UV_OFFLINE": "1"}
+        write_wheel(self.project / "wheels", "1.0")
+        (self.project / "src/study").mkdir(parents=True)
+        (self.project / "src/study/__init__.py").touch()
+        (self.project / "src/study/train.py").write_text("import dep")
+        (self.project / "pyproject.toml").write_text(PYPROJECT)
+        run("uv", "lock", cwd=self.project, env=self.env)
+        (self.dir / "builds").touch()
+
+    def submit(self, setup: Any, **keys: Any) -> str:
+        file = self.project / "job.toml"
+        file.write_text(toml({"command": "uv run python -m study.train", "gpus": 1, "upload": ".", "env": self.env, "setup": setup, **keys}))
+        return self.cluster.berth("submit", file, "-o", "name").strip()
+
+    def gated(self, file: str) -> dict[str, str]:
+        """A setup that records its start, fails on the remains of another, and waits for `open_gate`."""
+        script = f"mkdir $VIRTUAL_ENV/half; echo $BERTH_NODE_NAME $$ >> {self.dir}/builds; until [ -e {self.dir}/gate ]; do sleep 0.1; done"
+        return {"file": file, "script": script}
+
+    def open_gate(self) -> None:
+        (self.dir / "gate").touch()
+
+    def builds(self) -> list[list[str]]:
+        return [line.split() for line in (self.dir / "builds").read_text().splitlines()]
+
+    def stored(self) -> list[Path]:
+        return list(self.dir.glob("n?/store/berth/data/*"))
+
+    def output_of(self, job: str, *flags: str) -> str:
+        self.cluster.berth("wait", job)
+        return self.cluster.berth("logs", job, *flags)
+
+    def test_sweep_builds_once_per_node(self) -> None:
+        sweep = self.submit(self.gated("uv.lock"), array="0-19")
+        until("both nodes build", lambda: len(self.builds()) == 2)
+        until("the job says why it waits", lambda: "being built on n" in self.cluster.berth("why", f"{sweep}_0"))
+        self.assertIn("dep==1.0", self.cluster.berth("logs", f"{sweep}_0"))
+        self.cluster.berth("run", "-n", 2, "-g", 2, "true")
+        self.open_gate()
+        self.cluster.berth("wait", sweep)
+        self.assertIn("dep 1.0", self.cluster.berth("logs", f"{sweep}_19"))
+
+        (self.project / "src/study/train.py").write_text("print('edited')")
+        self.assertIn("edited", self.output_of(self.submit(self.gated("uv.lock"))))
+        self.assertEqual(sorted(node for node, _ in self.builds()), ["n1", "n2"])
+
+    def test_killed_build_leaves_nothing(self) -> None:
+        cancelled = self.submit(self.gated("uv.lock"))
+        until("a node builds", self.builds)
+        self.assertEqual(len(self.stored()), 1)
+        self.cluster.berth("cancel", cancelled)
+        until("the build is deleted", lambda: not self.stored())
+
+        job = self.submit(self.gated("uv.lock"), restart={"max_restarts": 0})
+        [(node, pid)] = until("a node builds", lambda: self.builds()[1:])
+        self.cluster.daemons[node].kill()
+        self.cluster.daemons[node].start()
+        until("the node builds again", lambda: self.builds()[2:])
+        self.assertFalse(os.path.exists(f"/proc/{pid}"))
+        self.open_gate()
+        self.assertIn("dep 1.0", self.output_of(job))
+
+    def test_failed_build_has_reason_and_log(self) -> None:
+        (self.project / "pyproject.toml").write_text(PYPROJECT.replace('["dep"]', "[]"))
+        slow = {"script": "echo slow; sleep 60", "timeout": "1s"}
+        for setup, reason in [(slow, "setup.timeout"), ("uv.lock", "uv lock")]:
+            job = self.submit(setup)
+            self.assertNotEqual(self.cluster.run("wait", job, check=False).returncode, 0)
+            details = self.cluster.json("job", job)
+            self.assertEqual((details["reason"], details["past_attempts"]), ("SetupFailed", []))
+            self.assertIn(reason, details["reason_text"])
+        self.assertIn("needs to be updated", self.cluster.berth("logs", job))
+        self.assertEqual(self.stored(), [])
+
+    def test_requirements_are_resolved_once(self) -> None:
+        index = self.dir / "index"
+        write_wheel(index, "1.0")
+        (self.project / "requirements.txt").write_text(f"--no-index\r\n-f {index}\r\ndep\r\n", encoding="utf-16")
+        job = self.submit(self.gated("requirements.txt"), command="python -m dep", workers=2, gpus=2)
+        until("the first node has installed", self.builds)
+        write_wheel(index, "2.0")
+        self.open_gate()
+        self.assertEqual(self.output_of(job, "--all").count("dep 1.0"), 2)

@@ -1,0 +1,37 @@
+//! Environments that nodes build with real uv and pip.
+
+#[test]
+fn sweep_builds_once_per_node() {
+    super::run_unittest(
+        ".",
+        "uv",
+        "frameworks.test_setup.Setup.test_sweep_builds_once_per_node",
+    );
+}
+
+#[test]
+fn killed_build_leaves_nothing() {
+    super::run_unittest(
+        ".",
+        "uv",
+        "frameworks.test_setup.Setup.test_killed_build_leaves_nothing",
+    );
+}
+
+#[test]
+fn failed_build_has_reason_and_log() {
+    super::run_unittest(
+        ".",
+        "uv",
+        "frameworks.test_setup.Setup.test_failed_build_has_reason_and_log",
+    );
+}
+
+#[test]
+fn requirements_are_resolved_once() {
+    super::run_unittest(
+        ".",
+        "uv",
+        "frameworks.test_setup.Setup.test_requirements_are_resolved_once",
+    );
+}
