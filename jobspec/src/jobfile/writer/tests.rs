@@ -42,7 +42,7 @@ fn find_missing(prefix: &str, keys: &[KeySpec], tables: &[&Value], missing: &mut
         }
         if values.is_empty() {
             missing.insert(path);
-        } else if let ValueKind::Table(inner) = key.kind {
+        } else if let ValueKind::Table(inner) | ValueKind::PathOrTable(inner) = key.kind {
             find_missing(&format!("{path}."), inner, &values, missing);
         } else if let ValueKind::TableList(inner) = key.kind {
             let items: Vec<&Value> = values
