@@ -17,7 +17,7 @@ use crate::gpus::GpuTracker;
 use crate::health::HealthTracker;
 use crate::hooks::{EnabledHooks, HookTracker};
 use crate::input::AgentInput;
-use crate::input::AgentInput::DriverChecked;
+use crate::input::AgentInput::{DriverChecked, Spawned};
 use crate::lease::LeaderLease;
 use crate::masters::KnownMasters;
 use crate::node_health::HealthSource::{self, DiskSpace, Fabric, HealthCheck};
@@ -210,9 +210,7 @@ impl AgentCore {
                 self.on_directive(now_ms, session, *directive, effects)
             }
             AgentInput::Prepared { key, result } => self.on_prepared(now_ms, key, result, effects),
-            AgentInput::Spawned { key, pid, at_ms } => {
-                self.on_spawned(now_ms, key, pid, at_ms, effects)
-            }
+            Spawned { key, pid, at_ms } => self.on_spawned(now_ms, key, pid, at_ms, effects),
             AgentInput::TaskExited { key, exit } => self.on_task_exited(key, exit, effects),
             AgentInput::TaskConnected { key } => self.on_task_connected(key, effects),
             AgentInput::NotResumed { key } => self.events.push(TaskEvent::NotResumed(key)),

@@ -79,7 +79,7 @@ impl JobEnvironment {
     pub fn archives(&self) -> impl Iterator<Item = &DirectoryUpload> {
         self.upload
             .iter()
-            .chain(self.build.iter().map(|build| &build.archive))
+            .chain(self.build.as_ref().map(|build| &build.archive))
     }
 
     pub fn secret_names(&self) -> impl Iterator<Item = &String> {

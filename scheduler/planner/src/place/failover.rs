@@ -40,7 +40,8 @@ impl<'a> FailoverPlanner<'a> {
         let existing = state.nodes.values().filter(|node| node.is_schedulable());
         let mut planner = Self {
             state,
-            capacity: ClusterCapacity::from_nodes(existing.chain(&records), CapacityMode::Current),
+            capacity: ClusterCapacity::from_nodes(existing.chain(&records), CapacityMode::Current)
+                .assuming_builds(),
             shapes: ShapeTable::new(),
             queues: QueueAccounts::new(state, state.time_ms),
             incoming: incoming.iter().map(|node| node.id).collect(),
