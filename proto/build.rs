@@ -53,7 +53,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .codec_path("crate::rpc::Codec")
         .compile_fds(all_descriptors)?;
     let file = out_dir.join("berth.v1.rs");
-    fs::write(&file, with_encoded_responses(&fs::read_to_string(&file)?))?;
+    // Deprecation is advice to other clients. Berth serves these fields, and sends them to older masters.
+    let stubs = fs::read_to_string(&file)?.replace("#[deprecated]", "");
+    fs::write(&file, with_encoded_responses(&stubs))?;
     Ok(())
 }
 
