@@ -41,6 +41,7 @@ mod watch;
 mod workflow_size;
 
 use std::pin::Pin;
+use std::time::Duration;
 
 use axum::middleware::from_fn;
 use axum::routing::post_service;
@@ -77,6 +78,9 @@ use crate::shared::MasterContext;
 
 /// Message size limit for the one service that accepts callers without a certificate.
 const MAX_JOIN_BYTES: usize = 16 * 1024;
+
+/// Well below the time after which clients repeat a call.
+const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -150,6 +154,12 @@ impl MasterContext {
         A::try_from(response)
             .map(Response::new)
             .map_err(|e| to_status(&e))
+    }
+
+    /// Makes a read that the call can do without, and gives up early.
+    async fn try_read(&self, request: Request) -> Option<ApiResponse> {
+        let answer = tokio::time::timeout(OPTIONAL_READ_TIMEOUT, self.call(request)).await;
+        answer.ok()?.ok()
     }
 
     /// Serves a read whose response grows with the cluster. `redact` and the encoding run on a reader thread.

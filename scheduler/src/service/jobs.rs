@@ -159,7 +159,7 @@ impl v1::jobs_server::Jobs for JobsService {
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let redactor = ResponseRedactor::for_request(&request);
-        let events = watch::watch(self.0.clone(), redactor, request.into_inner());
+        let events = watch::watch(self.0.clone(), redactor, request.into_inner()).await?;
         Ok(Response::new(events))
     }
 

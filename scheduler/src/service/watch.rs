@@ -27,13 +27,20 @@ struct EventWatcher {
     redactor: Option<ResponseRedactor>,
 }
 
-pub(super) fn watch(
+pub(super) async fn watch(
     shared: MasterContext,
     redactor: Option<ResponseRedactor>,
     request: v1::WatchRequest,
-) -> ResponseStream<v1::Event> {
+) -> Result<ResponseStream<v1::Event>, Status> {
     // Subscribe before reading the first page, so that no event is missed in between.
     let live = shared.events.subscribe();
+    // Only a leader's denial counts. A watch also opens during an election or a restore, and for a purged job.
+    if let Some(job) = request.job.map(JobId)
+        && let Some(Response::Error(error)) = shared.try_read(Request::GetJob { job }).await
+        && error.reason == "JOB_NOT_FOUND"
+    {
+        return Err(to_status(&error));
+    }
     let watcher = EventWatcher {
         shared,
         live,
@@ -43,10 +50,13 @@ pub(super) fn watch(
         ready: VecDeque::new(),
         redactor,
     };
-    Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
-        let event = watcher.next().await?;
-        Ok::<_, Status>(event.map(|event| (event, watcher)))
-    }))
+    Ok(Box::pin(stream::try_unfold(
+        watcher,
+        |mut watcher| async move {
+            let event = watcher.next().await?;
+            Ok::<_, Status>(event.map(|event| (event, watcher)))
+        },
+    )))
 }
 
 impl EventWatcher {
