@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 
-use berth_proto::MAX_RESPONSE_BYTES;
-use berth_proto::rpc::{UnaryMethod, Wire};
+use berth_proto::rpc::{self, UnaryMethod, Wire};
+use berth_proto::{MAX_RESPONSE_BYTES, PREFER_HEADER, RETURN_MINIMAL};
 use futures_util::future::{BoxFuture, TryFutureExt};
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::client::{AnyResponse, Client, MasterChannel};
@@ -47,7 +48,12 @@ async fn send(
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
-    let request = Request::new(AnyRequest(request));
+    let mut request = Request::new(AnyRequest(request));
+    // These come by the thousand, and only the text of their answer is used.
+    if path == rpc::JOBS_CANCEL.path || path == rpc::JOBS_CHANGE.path {
+        let minimal = MetadataValue::from_static(RETURN_MINIMAL);
+        request.metadata_mut().insert(PREFER_HEADER, minimal);
+    }
     let path = PathAndQuery::from_static(path);
     Ok(grpc.unary(request, path, codec).await?.into_inner())
 }

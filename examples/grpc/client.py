@@ -29,7 +29,8 @@ REPOSITORY = Path(os.environ.get("BERTH_SOURCES", HERE.parent.parent))
 # A program of your own would generate the stubs once, and keep them.
 with tempfile.TemporaryDirectory() as stubs:
     files = [str(file) for file in (REPOSITORY / "proto/berth/v1").glob("*.proto")]
-    if protoc.main(["protoc", f"-I{REPOSITORY}/proto", f"--python_out={stubs}", f"--grpc_python_out={stubs}", *files]):
+    includes = [f"-I{REPOSITORY}/proto", f"-I{Path(protoc.__file__).parent}/_proto"]
+    if protoc.main(["protoc", *includes, f"--python_out={stubs}", f"--grpc_python_out={stubs}", *files]):
         sys.exit("the stubs cannot be generated; BERTH_SOURCES names a checkout of Berth")
     Path(stubs, "berth/__init__.py").touch()
     sys.path.insert(0, stubs)

@@ -7,6 +7,7 @@ mod attach;
 pub(crate) mod auth;
 pub(crate) mod backup;
 mod batch_size;
+mod changes;
 mod checkpoint_sources;
 mod cluster;
 mod deadline_warning;

@@ -45,12 +45,29 @@ impl From<v1::SubmitResponse> for Response {
     }
 }
 
+impl v1::Done {
+    pub fn new(text: String) -> Self {
+        Self {
+            text,
+            ..Self::default()
+        }
+    }
+
+    /// Sets a resource whose proto file imports that of `Done`, and which therefore cannot have a typed field.
+    pub fn pack(&mut self, message_name: &str, resource: &impl Message) {
+        self.resource = Some(prost_types::Any {
+            type_url: format!("type.googleapis.com/berth.v1.{message_name}"),
+            value: resource.encode_to_vec(),
+        });
+    }
+}
+
 impl TryFrom<Response> for v1::Done {
     type Error = ApiError;
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
-            Response::Done(text) => Ok(Self { text }),
+            Response::Done(text) => Ok(Self::new(text)),
             other => Err(into_error(other)),
         }
     }

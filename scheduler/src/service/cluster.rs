@@ -60,7 +60,7 @@ impl v1::cluster_server::Cluster for ClusterService {
             let error = ApiError::validation("MALFORMED_REQUEST", vec![invalid]);
             return Err(to_status(&error));
         }
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn remove_master(

@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
 use super::admission::{self, is_admin};
+use super::changes::ReturnPreference;
 use super::privacy::{JobDetail, ResponseRedactor};
 use super::submit_batch::{self, BatchSource};
 use super::{ResponseStream, attach, job_certificates, logs, submission, watch};
@@ -73,6 +74,7 @@ impl v1::jobs_server::Jobs for JobsService {
         &self,
         request: Request<v1::CancelJobRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        let preference = ReturnPreference::of(&request);
         let caller = caller(&request);
         let mut request = request.into_inner();
         let job = JobId(request.job);
@@ -83,13 +85,15 @@ impl v1::jobs_server::Jobs for JobsService {
         if let Some(leaf) = caller {
             request.user.clone_from(&leaf.identity.name);
         }
-        self.0.serve(request).await
+        let call = ApiRequest::try_from(request)?;
+        self.0.make_change(call, preference).await
     }
 
     async fn scale(
         &self,
         request: Request<v1::ScaleJobRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        let preference = ReturnPreference::of(&request);
         let caller = caller(&request);
         let mut request = request.into_inner();
         let job = JobId(request.job);
@@ -105,13 +109,14 @@ impl v1::jobs_server::Jobs for JobsService {
                 .await
                 .map_err(|e| to_status(&e))?;
         }
-        self.0.respond(call).await
+        self.0.make_change(call, preference).await
     }
 
     async fn change(
         &self,
         request: Request<v1::ChangeJobRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        let preference = ReturnPreference::of(&request);
         let caller = caller(&request);
         let mut request = request.into_inner();
         let job = JobId(request.job);
@@ -135,7 +140,7 @@ impl v1::jobs_server::Jobs for JobsService {
                 .await
                 .map_err(|e| to_status(&e))?;
         }
-        self.0.respond(call).await
+        self.0.make_change(call, preference).await
     }
 
     async fn why(

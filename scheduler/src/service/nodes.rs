@@ -31,28 +31,28 @@ impl v1::nodes_server::Nodes for NodesService {
         &self,
         request: Request<v1::DrainRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn undrain(
         &self,
         request: Request<v1::UndrainRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn fence(
         &self,
         request: Request<v1::FenceRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn reboot(
         &self,
         request: Request<v1::RebootRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn remove(
@@ -76,7 +76,7 @@ impl v1::nodes_server::Nodes for NodesService {
         if let Some(leaf) = caller(&request) {
             request.get_mut().user.clone_from(&leaf.identity.name);
         }
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn resume_pool(
@@ -86,20 +86,20 @@ impl v1::nodes_server::Nodes for NodesService {
         if let Some(leaf) = caller(&request) {
             request.get_mut().user.clone_from(&leaf.identity.name);
         }
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn quarantine(
         &self,
         request: Request<v1::QuarantineRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn r#return(
         &self,
         request: Request<v1::ReturnRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 }

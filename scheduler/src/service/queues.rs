@@ -20,7 +20,7 @@ impl v1::queues_server::Queues for QueuesService {
         &self,
         request: Request<v1::SetQueueRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn delete(
@@ -69,7 +69,7 @@ impl v1::queues_server::Queues for QueuesService {
         &self,
         request: Request<v1::Reservation>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn delete_reservation(

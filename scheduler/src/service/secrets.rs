@@ -122,7 +122,7 @@ impl SecretsService {
         self.0
             .respond::<v1::Done>(ApiRequest::ChangeSecret(change))
             .await?;
-        Ok(Response::new(v1::Done { text }))
+        Ok(Response::new(v1::Done::new(text)))
     }
 }
 
@@ -217,6 +217,6 @@ impl v1::secrets_server::Secrets for SecretsService {
             };
             self.change(change, "resealed").await?;
         }
-        Ok(Response::new(v1::Done { text }))
+        Ok(Response::new(v1::Done::new(text)))
     }
 }

@@ -8,6 +8,7 @@ use berth_types::AccessKey;
 use berth_types::gateway::KeyUpdate;
 use tonic::{Request, Response, Status};
 
+use super::changes::ReturnPreference;
 use super::privacy::JobDetail;
 use super::secrets::target_user;
 use crate::shared::MasterContext;
@@ -34,26 +35,32 @@ impl v1::services_server::Services for ServicesService {
         &self,
         request: Request<v1::AccessKey>,
     ) -> Result<Response<v1::Done>, Status> {
+        let preference = ReturnPreference::of(&request);
         let user = target_user(&request, &request.get_ref().user)?;
         let key = AccessKey {
             user,
             ..request.into_inner().into()
         };
         crate::audit::set_object(|| Some(format!("key {} of {}", key.name, key.user)));
-        self.0.respond(ApiRequest::ChangeKey(key)).await
+        self.0
+            .make_change(ApiRequest::ChangeKey(key), preference)
+            .await
     }
 
     async fn update_key(
         &self,
         request: Request<v1::UpdateKeyRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        let preference = ReturnPreference::of(&request);
         let user = target_user(&request, &request.get_ref().user)?;
         let update = KeyUpdate {
             user,
             ..request.into_inner().into()
         };
         crate::audit::set_object(|| Some(format!("key {} of {}", update.name, update.user)));
-        self.0.respond(ApiRequest::UpdateKey(update)).await
+        self.0
+            .make_change(ApiRequest::UpdateKey(update), preference)
+            .await
     }
 
     async fn delete_key(

@@ -1,0 +1,105 @@
+//! Answers a change with the resource that it has changed.
+//!
+//! The master that took the call reads the resource afterwards, so this works under a leader of any version. Nothing
+//! needs redaction: only owners and admins may make these changes, and they see all of the resource.
+
+use berth_api::Request as ApiRequest;
+use berth_proto::{DecodeError, PREFER_HEADER, RETURN_MINIMAL, v1};
+use berth_types::AccessKey;
+use berth_types::gateway::KeyUpdate;
+use tonic::{Request, Response, Status};
+
+use crate::shared::MasterContext;
+
+/// What a caller wants in a `Done`.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ReturnPreference {
+    Minimal,
+    Resource,
+}
+
+impl ReturnPreference {
+    pub(super) fn of<T>(request: &Request<T>) -> Self {
+        match request.metadata().get(PREFER_HEADER) {
+            Some(value) if value.as_bytes() == RETURN_MINIMAL.as_bytes() => Self::Minimal,
+            _ => Self::Resource,
+        }
+    }
+}
+
+impl MasterContext {
+    pub(super) async fn serve_change<W>(
+        &self,
+        request: Request<W>,
+    ) -> Result<Response<v1::Done>, Status>
+    where
+        ApiRequest: TryFrom<W, Error = DecodeError>,
+    {
+        let preference = ReturnPreference::of(&request);
+        let change = ApiRequest::try_from(request.into_inner())?;
+        self.make_change(change, preference).await
+    }
+
+    pub(super) async fn make_change(
+        &self,
+        change: ApiRequest,
+        preference: ReturnPreference,
+    ) -> Result<Response<v1::Done>, Status> {
+        if preference == ReturnPreference::Minimal {
+            return self.respond(change).await;
+        }
+        let mut done: Response<v1::Done> = self.respond(change.clone()).await?;
+        // A failed read must not fail the call, or the client would repeat a change that has been made.
+        Box::pin(self.add_resource(change, done.get_mut())).await;
+        Ok(done)
+    }
+
+    async fn add_resource(&self, change: ApiRequest, done: &mut v1::Done) -> Option<()> {
+        match change {
+            ApiRequest::Cancel { job, .. }
+            | ApiRequest::Scale { job, .. }
+            | ApiRequest::ChangeJob { job, .. } => {
+                let found = self.try_read(ApiRequest::GetJob { job }).await?;
+                done.job = v1::Job::try_from(found).ok();
+            }
+            ApiRequest::SetDrain { name, .. }
+            | ApiRequest::FenceNode { name }
+            | ApiRequest::ChangeNode { name, .. }
+            | ApiRequest::SetHealth { name, .. } => {
+                let found = self.try_read(ApiRequest::GetNode { name }).await?;
+                done.node = v1::Node::try_from(found).ok();
+            }
+            ApiRequest::PausePool { name, .. } | ApiRequest::ResumePool { name, .. } => {
+                let found = self.try_read(ApiRequest::ListPools).await?;
+                let pools = v1::ListPoolsResponse::try_from(found).ok()?.pools;
+                done.pool = pools.into_iter().find(|pool| pool.name == name);
+            }
+            ApiRequest::SetQueue { name, .. } => {
+                let found = self.try_read(ApiRequest::ListQueues).await?;
+                let queues = v1::ListQueuesResponse::try_from(found).ok()?.queues;
+                done.pack("Queue", queues.iter().find(|queue| queue.name == name)?);
+            }
+            ApiRequest::SetWindow(set) => {
+                let found = self.try_read(ApiRequest::ListWindows).await?;
+                let list = v1::ListReservationsResponse::try_from(found).ok()?;
+                let stored = list.reservations.iter().find(|r| r.name == set.name)?;
+                done.pack("Reservation", stored);
+            }
+            ApiRequest::ChangeKey(AccessKey { user, name, .. })
+            | ApiRequest::UpdateKey(KeyUpdate { user, name, .. }) => {
+                let found = self.try_read(ApiRequest::ListKeys { user }).await?;
+                let keys = v1::ListKeysResponse::try_from(found).ok()?.keys;
+                let mut key = keys.into_iter().find(|key| key.name == name)?;
+                key.sha256.clear();
+                done.pack("AccessKey", &key);
+            }
+            ApiRequest::AddMaster { id, .. } => {
+                let found = self.try_read(ApiRequest::Status).await?;
+                let masters = v1::MembersResponse::try_from(found).ok()?.masters;
+                done.pack("Master", masters.iter().find(|master| master.id == id.0)?);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
