@@ -1,10 +1,11 @@
-//! A page of `Jobs.List` whose jobs are encoded and decoded one at a time, because even an empty [`v1::Job`] takes
+//! Pages of lists. The jobs of one are encoded and decoded one at a time, because even an empty [`v1::Job`] takes
 //! kilobytes of memory.
 
-use berth_types::{JobBrief, JobView};
+use berth_types::{JobBrief, JobView, MAX_PAGE_SIZE, NodeView};
 use prost::Message;
 use prost::bytes::Bytes;
 
+use crate::rpc::Encoded;
 use crate::{DecodeError, v1};
 
 // Field numbers of `v1::ListJobsResponse`.
@@ -65,6 +66,21 @@ pub(crate) fn encode(
         prost::encoding::message::encode(BRIEFS_TAG, &v1::JobBrief::from(brief), &mut bytes);
     }
     bytes
+}
+
+/// Encodes the requested page of all `nodes`. A token is the id of its page's first node.
+pub fn encode_nodes(mut nodes: Vec<NodeView>, request: v1::ListNodesRequest) -> Encoded {
+    nodes.retain(|node| u64::from(node.id.0) >= request.page_token.unwrap_or(0));
+    nodes.sort_by_key(|node| node.id);
+    let size = match request.page_size {
+        0 => nodes.len(),
+        size => size.min(MAX_PAGE_SIZE) as usize,
+    };
+    let page = v1::ListNodesResponse {
+        nodes: nodes.iter().take(size).map(v1::Node::from).collect(),
+        next_page_token: nodes.get(size).map(|node| u64::from(node.id.0)),
+    };
+    Encoded(page.encode_to_vec())
 }
 
 #[cfg(test)]

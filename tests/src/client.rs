@@ -234,8 +234,11 @@ impl TestClient {
     }
 
     pub async fn nodes(&self) -> anyhow::Result<Vec<v1::Node>> {
-        let call =
-            self.unary(|c| async { NodesClient::new(c).list(v1::ListNodesRequest {}).await });
+        let call = self.unary(|c| async {
+            NodesClient::new(c)
+                .list(v1::ListNodesRequest::default())
+                .await
+        });
         Ok(call.await?.nodes)
     }
 

@@ -11,7 +11,7 @@ impl Client {
     /// Lists all nodes, in natural order of their names.
     pub fn nodes(&self) -> BoxFuture<'_, Result<Vec<NodeView>, Error>> {
         Box::pin(async move {
-            let call = self.unary(rpc::NODES_LIST, v1::ListNodesRequest {});
+            let call = self.unary(rpc::NODES_LIST, v1::ListNodesRequest::default());
             let views = call.await?.nodes.into_iter().map(NodeView::try_from);
             let mut nodes: Vec<NodeView> = views.collect::<Result<_, _>>()?;
             nodes.sort_by(|a, b| {

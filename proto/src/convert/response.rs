@@ -117,6 +117,7 @@ impl TryFrom<Response> for v1::ListNodesResponse {
         match response {
             Response::Nodes(nodes) => Ok(Self {
                 nodes: encode_list(&nodes),
+                next_page_token: None,
             }),
             other => Err(into_error(other)),
         }

@@ -3,6 +3,7 @@
 //! A shell (the master daemon or the simulator) feeds the inputs and executes the effects. Effects of different kinds
 //! may be executed in any order, except that a `Read` must see every earlier `AppendHistory`.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, CloseCause, Directive};
@@ -195,6 +196,13 @@ pub enum HistoryLookup {
     List {
         filter: JobFilter,
         before: u64,
+        limit: u32,
+    },
+    /// Finished jobs that match and lie in both ranges, highest id first.
+    ById {
+        filter: JobFilter,
+        seqs: Range<u64>,
+        ids: Range<JobId>,
         limit: u32,
     },
     /// All finished jobs, including array elements, newest first.

@@ -76,7 +76,7 @@ pub use config::{Bootstrap, ProviderConfig, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input, PoolCall};
 pub use peer::{PeerDecodeError, PeerMessage};
 pub use pools::{PoolConfig, cluster_tag};
-pub use reads::{PreparedRead, ReadCost};
+pub use reads::{HISTORY_PAGE, PreparedRead, ReadCost};
 pub use services::{LearnedScaling, learned_scaling, request_history};
 pub use submission::MAX_WORKFLOW_ERRORS;
 

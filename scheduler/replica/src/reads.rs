@@ -6,6 +6,7 @@
 
 mod cluster;
 mod jobs;
+mod list_anchor;
 mod lists;
 mod logs;
 mod pods;
@@ -34,7 +35,7 @@ use crate::{CallOrigin, Effect, HistoryLookup};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 /// Set in page tokens that point into the history of finished jobs. The other bits are a sequence number there.
-const HISTORY_PAGE: u64 = 1 << 63;
+pub const HISTORY_PAGE: u64 = 1 << 63;
 
 fn page_size(limit: u32) -> u32 {
     if limit == 0 {
@@ -171,7 +172,7 @@ impl PreparedRead {
     pub fn answer_from_history(&self, found: &[FinishedJob]) -> Response {
         let state = &self.snapshot.state;
         match (&self.request, found.first()) {
-            (Request::ListJobs(filter), _) => lists::finished_page(filter, found),
+            (Request::ListJobs(filter), _) => self.snapshot.list_from_history(filter, found),
             (Request::ListHoldings(request), _) => {
                 views::finished_holdings(request, found, state.finished)
             }

@@ -1,5 +1,7 @@
 //! Thread-safe read access to the job history.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use berth_raft_store::{HistoryRecord, HistoryStore};
@@ -61,6 +63,12 @@ impl HistoryArchive {
                 before,
                 limit,
             } => self.list(filter, before, limit),
+            HistoryLookup::ById {
+                ref filter,
+                ref seqs,
+                ref ids,
+                limit,
+            } => self.list_by_id(filter, seqs, ids, limit),
         }
     }
 
@@ -118,6 +126,37 @@ impl HistoryArchive {
             next = last - 1;
         }
         jobs
+    }
+
+    /// Answers [`HistoryLookup::ById`]. The index rows give the order, so few records beyond the result are decoded.
+    fn list_by_id(
+        &self,
+        filter: &JobFilter,
+        seqs: &Range<u64>,
+        ids: &Range<JobId>,
+        limit: u32,
+    ) -> Vec<FinishedJob> {
+        let row_filter = RowFilter::new(filter);
+        let read = |seq: u64| self.read_range(seq, seq).pop();
+        let mut seq_by_id = BTreeMap::new();
+        let oldest = seqs.start.max(self.store.purged_through() + 1);
+        for first in (oldest..seqs.end).step_by(BLOCK_ROWS as usize) {
+            let last = (first + BLOCK_ROWS).min(seqs.end) - 1;
+            for (seq, row) in (first..).zip(self.index.rows(first, last)) {
+                let id = match row {
+                    Some(row) => row_filter.may_match(&row).then_some(JobId(row.job)),
+                    None => read(seq).map(|record| record.job.id),
+                };
+                if let Some(id) = id
+                    && ids.contains(&id)
+                {
+                    seq_by_id.insert(id, seq);
+                }
+            }
+        }
+        let records = seq_by_id.into_values().rev().filter_map(read);
+        let matching = records.filter(|job| query::matches_finished(filter, job));
+        matching.take(limit as usize).collect()
     }
 
     /// Drops the sequence numbers that their index rows rule out. `seqs` is descending and not empty.

@@ -42,7 +42,7 @@ const LOW_BITS: u32 = u16::BITS;
 /// The filterable fields of a record. User and queue are hashed, and the name is truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IndexRow {
-    job: u64,
+    pub(super) job: u64,
     user: u32,
     queue: u32,
     name: [u8; NAME_PREFIX_BYTES],

@@ -146,7 +146,7 @@ async fn search_by_name(
             ApiResponse::Error(error) => return Err(error),
             _ => return Ok(prefix_match),
         };
-        let reached_history = jobs.iter().any(|job| job.state.is_final());
+        let reached_history = next.is_some_and(|token| token & berth_replica::HISTORY_PAGE != 0);
         for job in jobs {
             if let Some(matches) = named.get_mut(&job.spec.name) {
                 matches.add(&job);

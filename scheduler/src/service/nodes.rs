@@ -1,11 +1,12 @@
 //! The `berth.v1.Nodes` service: listing and administering nodes and pools.
 
 use berth_proto::rpc::Encoded;
-use berth_proto::v1;
+use berth_proto::{page, to_status, v1};
+use berth_replica::ReadCost;
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
-use super::no_redaction;
+use super::{no_redaction, response_error};
 use crate::shared::MasterContext;
 
 pub(super) struct NodesService(pub(super) MasterContext);
@@ -16,8 +17,20 @@ impl v1::nodes_server::Nodes for NodesService {
         &self,
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<Encoded>, Status> {
-        let call = request.into_inner().try_into()?;
-        self.0.serve_large(call, no_redaction).await
+        let request = request.into_inner();
+        let call = berth_api::Request::try_from(request)?;
+        if request == v1::ListNodesRequest::default() {
+            return self.0.serve_large(call, no_redaction).await;
+        }
+        // The page is cut here, so that it works under a leader of any version.
+        let nodes = match self.0.call(call).await.map_err(|e| to_status(&e))? {
+            berth_api::Response::Nodes(nodes) => nodes,
+            other => return Err(to_status(&response_error(other))),
+        };
+        let cost = ReadCost::for_records(nodes.len());
+        let encode = move || page::encode_nodes(nodes, request);
+        let encoded = self.0.readers.run(cost, encode).await;
+        encoded.map(Response::new).map_err(|e| to_status(&e))
     }
 
     async fn get(

@@ -122,7 +122,7 @@ async fn nodes_are_listed_and_drained() {
         let agent = tokio::spawn(agent.run());
         let mut nodes = master.nodes();
         let listed = async || {
-            let mut listed = ok(nodes.list(v1::ListNodesRequest {})).await;
+            let mut listed = ok(nodes.list(v1::ListNodesRequest::default())).await;
             listed.nodes.pop().ok_or("none".to_owned())
         };
         until("a node is listed", DEADLINE, listed).await.unwrap();

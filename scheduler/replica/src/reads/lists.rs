@@ -1,15 +1,18 @@
 //! Paginated job lists: unfinished jobs first, then the history.
 //!
-//! A page token is a job id, unless `HISTORY_PAGE` or `QUEUE_ORDER_PAGE` is set in it.
+//! A page token is a job id, unless `HISTORY_PAGE` or `QUEUE_ORDER_PAGE` is set in it, or it is an `AnchoredCursor`.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use berth_api::Response;
 use berth_state::query::{self, JobListCursor};
-use berth_state::{FinishedJob, PendingKey, State};
+use berth_state::{FinishedJob, Job, PendingKey, State};
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::{JobFilter, JobId, JobView};
 
 use super::jobs::rendered;
+use super::list_anchor::AnchoredCursor;
 use super::{HISTORY_PAGE, ReadCost, ReadSnapshot, page_size};
 use crate::HistoryLookup;
 
@@ -95,6 +98,8 @@ impl ReadSnapshot {
                 limit,
             })
         };
+        let wants_finished =
+            filter.finished || filter.states.iter().any(|job_state| job_state.is_final());
         let first_token = filter.in_queue_order.then_some(QUEUE_ORDER_PAGE);
         let (page, mut next) = match filter.page_token.or(first_token) {
             Some(token) if token & HISTORY_PAGE != 0 => return Err(lookup(token & !HISTORY_PAGE)),
@@ -105,17 +110,32 @@ impl ReadSnapshot {
                     query::list_in_queue_order(state, order, filter, from, limit as usize);
                 (page, next.map(encode_token))
             }
-            before => {
+            _ => {
+                let cursor = self.id_cursor(filter);
                 let (page, has_more) =
-                    query::list_jobs(state, filter, before.map(JobId), limit as usize);
-                let last_id = page.last().map(|job| job.id.0);
-                (page, if has_more { last_id } else { None })
+                    query::list_jobs(state, filter, Some(cursor.before), limit as usize);
+                let last_id = page.last().filter(|_| has_more).map(|job| job.id);
+                if cursor.finished < state.finished {
+                    return Err(Box::new(HistoryLookup::ById {
+                        filter: filter.clone(),
+                        seqs: cursor.finished + 1..state.finished + 1,
+                        ids: last_id.unwrap_or_default()..cursor.before,
+                        limit,
+                    }));
+                }
+                // An older leader would take an anchored token for a job id.
+                let is_anchored = wants_finished && state.cluster_version >= RELEASE_0_5;
+                let next = match last_id {
+                    Some(before) if is_anchored => {
+                        Some(AnchoredCursor { before, ..cursor }.encode())
+                    }
+                    _ => last_id.map(|id| id.0),
+                };
+                (page, next)
             }
         };
 
         // After the last unfinished job, the list continues in the history.
-        let wants_finished =
-            filter.finished || filter.states.iter().any(|job_state| job_state.is_final());
         if next.is_none() && wants_finished && state.finished > 0 {
             // Finished jobs are numbered from 1, and the lookup's bound is exclusive.
             let before_seq = state.finished + 1;
@@ -124,13 +144,56 @@ impl ReadSnapshot {
             }
             next = Some(HISTORY_PAGE | before_seq);
         }
+        Ok(self.unfinished_page(filter, page, next))
+    }
 
+    /// Where a page in the order of ids begins. Without an anchored token, the list is anchored now.
+    fn id_cursor(&self, filter: &JobFilter) -> AnchoredCursor {
+        let finished = self.state.finished;
+        let before = JobId(filter.page_token.unwrap_or(u64::MAX));
+        AnchoredCursor::decode(before.0, finished).unwrap_or(AnchoredCursor { before, finished })
+    }
+
+    /// The page for which [`Self::list`] returned a lookup.
+    pub(super) fn list_from_history(&self, filter: &JobFilter, found: &[FinishedJob]) -> Response {
+        let cursor = self.id_cursor(filter);
+        if cursor.finished == self.state.finished {
+            return finished_page(filter, found);
+        }
+        let limit = page_size(filter.limit) as usize;
+        let (unfinished, _) = query::list_jobs(&self.state, filter, Some(cursor.before), limit);
+        let mut jobs = Vec::new();
+        for job in unfinished {
+            jobs.push(trim_for_list(filter, self.view_of(job)));
+        }
+        for record in found {
+            jobs.push(trim_for_list(
+                filter,
+                rendered(query::finished_view(record)),
+            ));
+        }
+        jobs.sort_by_key(|job| Reverse(job.id));
+        jobs.truncate(limit);
+        let next = match jobs.get(limit - 1).map(|last| last.id) {
+            Some(before) => Some(AnchoredCursor { before, ..cursor }.encode()),
+            None if cursor.finished > 0 => Some(HISTORY_PAGE | (cursor.finished + 1)),
+            None => None,
+        };
+        Response::Jobs { jobs, next }
+    }
+
+    fn unfinished_page(
+        &self,
+        filter: &JobFilter,
+        page: Vec<&Arc<Job>>,
+        next: Option<u64>,
+    ) -> Response {
         if !filter.briefs {
             let jobs = page
                 .iter()
                 .map(|job| trim_for_list(filter, self.view_of(job)))
                 .collect();
-            return Ok(Response::Jobs { jobs, next });
+            return Response::Jobs { jobs, next };
         }
         let mut briefs = Vec::with_capacity(page.len());
         let mut jobs = Vec::new();
@@ -140,11 +203,11 @@ impl ReadSnapshot {
                 None => jobs.push(trim_for_list(filter, self.view_of(job))),
             }
         }
-        Ok(Response::Briefs { briefs, jobs, next })
+        Response::Briefs { briefs, jobs, next }
     }
 }
 
-pub(super) fn finished_page(filter: &JobFilter, found: &[FinishedJob]) -> Response {
+fn finished_page(filter: &JobFilter, found: &[FinishedJob]) -> Response {
     let oldest_seq = found.last().map_or(0, |job| job.seq);
     let has_more = found.len() >= page_size(filter.limit) as usize && oldest_seq > 1;
     let views = found.iter().map(query::finished_view);

@@ -491,6 +491,22 @@ fn query_history(host: &MasterHost, lookup: &HistoryLookup) -> Vec<FinishedJob> 
             .filter(|job| job.job.id == *id)
             .map(|job| (*job).clone())
             .collect(),
+        HistoryLookup::ById {
+            filter,
+            seqs,
+            ids,
+            limit,
+        } => {
+            let mut found: Vec<FinishedJob> = history
+                .range(seqs.clone())
+                .filter(|(_, job)| ids.contains(&job.job.id))
+                .filter(|(_, job)| berth_state::query::matches_finished(filter, job))
+                .map(|(_, job)| (*job).clone())
+                .collect();
+            found.sort_by_key(|job| std::cmp::Reverse(job.job.id));
+            found.truncate(*limit as usize);
+            found
+        }
         HistoryLookup::Newest { before, limit } => history
             .range(..before)
             .rev()
