@@ -1,5 +1,6 @@
 //! Applies a launcher to a job spec: for a role, or for a job submitted without a job file, as over gRPC.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,19 +27,25 @@ macro_rules! fill_defaults {
 /// Parses the launcher file `text`, and applies it to a job or one of its groups. The launcher's `[job]` table applies
 /// wherever the spec has the default value, since a spec cannot distinguish that from an unset key.
 ///
+/// Without `text`, `name` is a built-in launcher.
 /// The job's secret is derived from `submission_key` and from `job_key`, its key in the workflow.
 pub fn apply_launcher(
     spec: &mut JobSpec,
     group: Option<usize>,
     name: &str,
-    text: &str,
+    text: Option<&str>,
     submission_key: u128,
     job_key: &str,
 ) -> Result<(), Vec<ValidationError>> {
     let secret = derive_secret(&format!("{submission_key:032x}"), job_key);
-    let result = match LauncherFile::parse(name, text) {
+    let file = match text {
+        Some(text) => LauncherFile::parse(name, text)
+            .map_err(|error| invalid_launcher_error("its file", &error)),
+        None => LauncherRegistry::default().load(name, Path::new(""), &NoFiles),
+    };
+    let result = match file {
         Ok(file) => apply_launcher_file(spec, group, &file, &secret),
-        Err(error) => Err(vec![invalid_launcher_error("its file", &error)]),
+        Err(error) => Err(vec![error]),
     };
     result.map_err(|errors| match group {
         Some(index) => nest_errors(errors, &format!("groups[{index}]")),

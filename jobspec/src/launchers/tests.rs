@@ -260,15 +260,7 @@ fn launcher_gives_same_spec_with_and_without_job_file() {
         let mut job =
             json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
         let mut applied = read_with_built_ins(job.clone());
-        apply_launcher(
-            &mut applied,
-            None,
-            &source.name,
-            &source.text,
-            SUBMISSION_KEY,
-            "",
-        )
-        .unwrap();
+        apply_launcher(&mut applied, None, &source.name, None, SUBMISSION_KEY, "").unwrap();
         applied.split_off_head();
 
         job["launcher"] = source.name.clone().into();
@@ -286,7 +278,8 @@ fn launcher_gives_same_spec_with_and_without_job_file() {
 #[test]
 fn invalid_launcher_text_is_rejected() {
     let mut spec = JobSpec::default();
-    let errors = apply_launcher(&mut spec, None, "x", "about = 1", SUBMISSION_KEY, "").unwrap_err();
+    let errors =
+        apply_launcher(&mut spec, None, "x", Some("about = 1"), SUBMISSION_KEY, "").unwrap_err();
     assert_eq!(errors[0].field, "launcher");
 }
 

@@ -31,10 +31,10 @@ impl TryFrom<v1::Launcher> for LauncherSpec {
     type Error = DecodeError;
 
     fn try_from(wire: v1::Launcher) -> Result<Self, DecodeError> {
-        // Launchers given as files have already been removed by `take_launcher_files`.
+        // Launchers given by name or file have already been removed by `take_launcher_files`.
         let Some(Source::Template(template)) = wire.source else {
-            let problem = "missing: masters cannot look up a launcher by its name";
-            let hint = "set `file` to what `berth launchers show NAME` prints, or fill `template`";
+            let problem = "missing";
+            let hint = "only the submissions of `Jobs` take a launcher by name or file";
             return Err(DecodeError::new("template", problem, hint));
         };
         Ok(Self {
@@ -51,10 +51,10 @@ impl TryFrom<v1::Launcher> for LauncherSpec {
 }
 
 impl v1::JobSpec {
-    /// Removes the launchers that were given as file contents, which must be parsed before decoding.
+    /// Removes the launchers that were given by name or as file contents, which must be parsed before decoding.
     ///
     /// Returns `(group index, name, contents)` for each. The job-level launcher has no index and comes last.
-    pub fn take_launcher_files(&mut self) -> Vec<(Option<usize>, String, String)> {
+    pub fn take_launcher_files(&mut self) -> Vec<(Option<usize>, String, Option<String>)> {
         let mut files = Vec::new();
         for (index, group) in self.groups.iter_mut().enumerate() {
             if let Some(role) = &mut group.role
@@ -70,14 +70,14 @@ impl v1::JobSpec {
     }
 }
 
-/// Takes the launcher's name and contents if it is a file, and leaves any other in place.
-fn take_file(slot: &mut Option<v1::Launcher>) -> Option<(String, String)> {
-    let launcher = slot.take()?;
-    if let Some(Source::File(text)) = launcher.source {
-        return Some((launcher.name, text));
+/// Takes the launcher's name and its file's contents, unless it is a template.
+fn take_file(slot: &mut Option<v1::Launcher>) -> Option<(String, Option<String>)> {
+    let launcher =
+        slot.take_if(|launcher| !matches!(launcher.source, Some(Source::Template(_))))?;
+    match launcher.source {
+        Some(Source::File(text)) => Some((launcher.name, Some(text))),
+        _ => Some((launcher.name, None)),
     }
-    *slot = Some(launcher);
-    None
 }
 
 convert! {

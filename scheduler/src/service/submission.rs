@@ -28,8 +28,8 @@ use super::{
 use crate::chunk_store;
 use crate::shared::MasterContext;
 
-/// Group, name and text of each launcher's file.
-type LauncherFiles = Vec<(Option<usize>, String, String)>;
+/// Group, name and text of each launcher's file. A built-in launcher has no text.
+type LauncherFiles = Vec<(Option<usize>, String, Option<String>)>;
 
 /// Validates and admits a job of `Jobs.Submit` or `Jobs.SubmitBatch`.
 pub(super) async fn prepare_job(
@@ -230,7 +230,14 @@ fn prepare(
     }
     spec.normalise_roles();
     for (group, name, text) in files {
-        if let Err(errors) = apply_launcher(spec, group, &name, &text, idempotency_key, job_key) {
+        if let Err(errors) = apply_launcher(
+            spec,
+            group,
+            &name,
+            text.as_deref(),
+            idempotency_key,
+            job_key,
+        ) {
             return errors;
         }
     }
