@@ -7,13 +7,13 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use berth_api::rerun::later_runs;
 use berth_proto::{from_status, v1};
 use berth_types::{Epoch, ErrorKind, JobId, JobState, JobView, NodeId};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::lookup::is_hidden;
-use crate::rerun::later_runs;
 
 /// The name prefix of the temporary directories into which files are downloaded.
 const STAGING_PREFIX: &str = ".berth-fetch-";

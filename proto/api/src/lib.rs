@@ -11,6 +11,7 @@ pub mod error_line;
 pub mod gateway;
 pub mod planning;
 pub mod pools;
+pub mod rerun;
 pub mod views;
 
 pub use api::{

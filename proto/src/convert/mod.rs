@@ -50,7 +50,7 @@ use berth_types::{ApiError, ValidationError};
 use thiserror::Error;
 
 pub use launch::DirectiveParts;
-pub use request::decode_log_stream;
+pub use request::{decode_key, decode_log_stream};
 pub use security::{decode_identity, decode_role};
 
 /// A protobuf message that has no valid domain value.

@@ -14,7 +14,7 @@ use crate::v1;
 const KEY_HINT: &str = "draw a UUIDv7 per submission and repeat it on retries";
 
 /// Decodes a submission's idempotency key, which must be a UUIDv7.
-pub(super) fn decode_key(key: &str) -> Result<u128, DecodeError> {
+pub fn decode_key(key: &str) -> Result<u128, DecodeError> {
     if key.is_empty() {
         return Err(DecodeError::new("key", "missing", KEY_HINT));
     }

@@ -37,12 +37,14 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Jobs/Submit", SUBMITTER),
     ("/berth.v1.Jobs/SubmitBatch", SUBMITTER),
     ("/berth.v1.Jobs/SubmitWorkflow", SUBMITTER),
+    ("/berth.v1.Jobs/SubmitFile", SUBMITTER),
     ("/berth.v1.Jobs/Get", AccessRule::ViewerOrNode),
     ("/berth.v1.Jobs/List", AccessRule::ViewerOrNode),
     // The handlers restrict submitters to their own jobs.
     ("/berth.v1.Jobs/Cancel", SUBMITTER),
     ("/berth.v1.Jobs/Scale", SUBMITTER),
     ("/berth.v1.Jobs/Change", SUBMITTER),
+    ("/berth.v1.Jobs/Requeue", SUBMITTER),
     ("/berth.v1.Jobs/Why", VIEWER),
     ("/berth.v1.Jobs/Watch", VIEWER),
     // Submitters are restricted to their own jobs. A job's output may be secret, so viewers cannot read it.

@@ -83,6 +83,19 @@ async fn catch_up(shared: &MasterContext) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// For jobs that this master builds itself, parts of which an older leader would drop.
+pub(super) async fn require_version(shared: &MasterContext, version: u32) -> Result<(), ApiError> {
+    if supports_version(shared, version).await? {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorKind::FailedPrecondition,
+        "CLUSTER_NOT_UPGRADED",
+        format!("this call needs cluster version {version}"),
+        "upgrade every master, or start it; then it works at once",
+    ))
+}
+
 /// True if all masters support cluster version `version`. A follower may lag, so it asks the leader before it says no.
 pub(super) async fn supports_version(
     shared: &MasterContext,

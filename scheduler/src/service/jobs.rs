@@ -12,7 +12,9 @@ use super::admission::{self, is_admin};
 use super::changes::ReturnPreference;
 use super::privacy::{JobDetail, ResponseRedactor};
 use super::submit_batch::{self, BatchSource};
-use super::{ResponseStream, attach, job_certificates, logs, submission, watch};
+use super::{
+    ResponseStream, attach, job_certificates, job_files, logs, requeue, submission, watch,
+};
 use crate::shared::MasterContext;
 
 pub(super) struct JobsService(pub(super) MasterContext);
@@ -48,6 +50,28 @@ impl v1::jobs_server::Jobs for JobsService {
         let caller = caller(&request);
         let response =
             submission::submit_workflow(&self.0, caller.as_deref(), request.into_inner()).await;
+        response.map(Response::new).map_err(|e| to_status(&e))
+    }
+
+    async fn submit_file(
+        &self,
+        request: Request<v1::SubmitFileRequest>,
+    ) -> Result<Response<v1::SubmitWorkflowResponse>, Status> {
+        let caller = caller(&request);
+        let response = job_files::submit(&self.0, caller.as_deref(), request.into_inner()).await;
+        response.map(Response::new).map_err(|e| to_status(&e))
+    }
+
+    async fn requeue(
+        &self,
+        request: Request<v1::RequeueJobRequest>,
+    ) -> Result<Response<v1::SubmitResponse>, Status> {
+        let caller = caller(&request);
+        let request = request.into_inner();
+        self.0
+            .check_owner(caller.as_deref(), JobId(request.job), "requeue it")
+            .await?;
+        let response = requeue::requeue(&self.0, caller, request).await;
         response.map(Response::new).map_err(|e| to_status(&e))
     }
 

@@ -26,6 +26,8 @@ const ALLOWED_ROLES: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/List", "asvnp"),
     ("/berth.v1.Jobs/Cancel", "as"),
     ("/berth.v1.Jobs/Scale", "as"),
+    ("/berth.v1.Jobs/SubmitFile", "as"),
+    ("/berth.v1.Jobs/Requeue", "as"),
     ("/berth.v1.Jobs/Why", "asvp"),
     ("/berth.v1.Jobs/GetLedger", "asvp"),
     ("/berth.v1.Jobs/Watch", "asvp"),

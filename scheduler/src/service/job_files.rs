@@ -1,0 +1,200 @@
+//! Reads job files and overrides for gRPC clients, with the reader of `berth submit`.
+//!
+//! The result depends on the request alone, so a retry on any master gives the same jobs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_job::SubmitterFiles;
+use berth_job::jobfile::{self, JobFileFormat, SubmitterContext};
+use berth_job::launchers::LauncherRegistry;
+use berth_proto::convert::decode_key;
+use berth_proto::v1;
+use berth_replica::MAX_WORKFLOW_ERRORS;
+use berth_tls::LeafCert;
+use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::{ApiError, ErrorKind, JobSpec, ValidationError, WorkflowSpec};
+
+use super::{admission, submission};
+use crate::shared::MasterContext;
+
+/// A UUIDv7 has its milliseconds above this many bits.
+const KEY_TIME_SHIFT: u32 = 80;
+/// The registry is searched once for each job of a file.
+const MAX_LAUNCHERS: usize = 32;
+
+type ReadResult<T> = Result<T, Vec<ValidationError>>;
+
+/// Presents a request's launchers as the only files, in whichever directory they are sought.
+struct SentLaunchers<'a>(&'a BTreeMap<String, String>);
+
+impl SubmitterFiles for SentLaunchers<'_> {
+    fn read(&self, path: &Path) -> io::Result<String> {
+        let name = path.file_stem().unwrap_or_default().to_string_lossy();
+        let text = self.0.get(&*name).cloned();
+        text.ok_or_else(|| io::Error::other("not in `submitter.launchers`"))
+    }
+
+    fn list(&self, directory: &Path) -> Vec<PathBuf> {
+        let names = self.0.keys();
+        names
+            .map(|name| directory.join(format!("{name}.toml")))
+            .collect()
+    }
+
+    fn exists(&self, _: &Path) -> bool {
+        false
+    }
+}
+
+/// Handles `Jobs.SubmitFile`.
+pub(super) async fn submit(
+    shared: &MasterContext,
+    caller: Option<&LeafCert>,
+    mut request: v1::SubmitFileRequest,
+) -> Result<v1::SubmitWorkflowResponse, ApiError> {
+    let key = decode_key(&request.key)?;
+    admission::require_version(shared, RELEASE_0_5).await?;
+    if let Some(leaf) = caller {
+        request.user.clone_from(&leaf.identity.name);
+    }
+    let workflow = read_in_background(move || {
+        let workflow = read_file(request, key)?;
+        Ok(v1::SubmitWorkflowRequest::new(key, &workflow))
+    })
+    .await?;
+    Box::pin(submission::submit_workflow(shared, caller, workflow)).await
+}
+
+/// Applies the overrides of a `Jobs.Requeue` call.
+pub(super) async fn amend(
+    spec: JobSpec,
+    request: v1::RequeueJobRequest,
+    key: u128,
+) -> Result<JobSpec, ApiError> {
+    read_in_background(move || {
+        let sent = request.submitter.unwrap_or_default();
+        let mut amended = with_context(&sent, key, &spec.user, &spec.name, |context| {
+            jobfile::amend(&spec, &request.overrides, context)
+        })?;
+        if request
+            .overrides
+            .iter()
+            .any(|text| text.starts_with("upload="))
+        {
+            set_upload(&mut amended, &sent.uploads)?;
+        }
+        Ok(amended)
+    })
+    .await
+}
+
+/// A large file would block this thread's other calls for too long.
+async fn read_in_background<T: Send + 'static>(
+    read: impl FnOnce() -> ReadResult<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    match tokio::task::spawn_blocking(read).await {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(mut errors)) => {
+            errors.truncate(MAX_WORKFLOW_ERRORS);
+            Err(ApiError::validation("INVALID_JOB", errors))
+        }
+        Err(error) => Err(ApiError::new(
+            ErrorKind::Internal,
+            "LOST",
+            error.to_string(),
+            "try again",
+        )),
+    }
+}
+
+fn read_file(request: v1::SubmitFileRequest, key: u128) -> ReadResult<WorkflowSpec> {
+    let bytes = request.text.as_bytes();
+    let mut document = jobfile::parse(bytes, JobFileFormat::guess(bytes))?;
+    for assignment in &request.overrides {
+        jobfile::apply_override(&mut document, assignment).map_err(|error| vec![error])?;
+    }
+    let sent = request.submitter.unwrap_or_default();
+    let name = match request.name.as_str() {
+        "" => "job",
+        name => name,
+    };
+    let mut workflow = with_context(&sent, key, &request.user, name, |context| {
+        jobfile::read_all(&document, &context)
+    })?;
+    for job in &mut workflow.jobs {
+        let spec = Arc::make_mut(&mut job.spec);
+        if spec.work_dir.is_empty() && !sent.directory.is_empty() {
+            let origin = Arc::make_mut(spec.origin.get_or_insert_default());
+            origin.directory.clone_from(&sent.directory);
+        }
+        set_upload(spec, &sent.uploads)?;
+    }
+    Ok(workflow)
+}
+
+fn with_context<T>(
+    sent: &v1::Submitter,
+    key: u128,
+    user: &str,
+    job_name: &str,
+    read: impl FnOnce(SubmitterContext<'_>) -> ReadResult<T>,
+) -> ReadResult<T> {
+    if !sent.directory.is_empty() && !sent.directory.starts_with('/') {
+        let hint = "begin it with `/`, or leave it empty";
+        return Err(vec![ValidationError::new(
+            "submitter.directory",
+            "not absolute",
+            hint,
+        )]);
+    }
+    if sent.launchers.len() > MAX_LAUNCHERS {
+        let hint = format!("at most {MAX_LAUNCHERS}");
+        return Err(vec![ValidationError::new(
+            "submitter.launchers",
+            "too many",
+            hint,
+        )]);
+    }
+    read(SubmitterContext {
+        user: user.to_owned(),
+        job_name: job_name.to_owned(),
+        directory: Path::new("/").join(&sent.directory),
+        now: Duration::from_millis((key >> KEY_TIME_SHIFT) as u64),
+        env_var: &|name| sent.env.get(name).cloned(),
+        secret_seed: format!("{key:032x}"),
+        launchers: LauncherRegistry::new(vec![PathBuf::new()]),
+        files: &SentLaunchers(&sent.launchers),
+        from_shell: false,
+    })
+}
+
+/// Gives a job that uploads a directory the archive that was sent for it.
+fn set_upload(spec: &mut JobSpec, sent: &[v1::Upload]) -> ReadResult<()> {
+    let Some(setup) = &mut spec.setup else {
+        return Ok(());
+    };
+    let Some(upload) = &mut Arc::make_mut(setup).upload else {
+        return Ok(());
+    };
+    let find = |directory: &str| {
+        sent.iter()
+            .find(|archive| Path::new(&archive.directory) == Path::new(directory))
+    };
+    let Some(archive) = find(&upload.directory).or_else(|| find("")) else {
+        let message = format!("no archive of {}", upload.directory);
+        let hint = "send it with `Supplies.PutChunks`, and describe it here";
+        return Err(vec![ValidationError::new(
+            "submitter.uploads",
+            message,
+            hint,
+        )]);
+    };
+    upload.index.clone_from(&archive.index);
+    upload.sha256.clone_from(&archive.sha256);
+    upload.bytes = archive.bytes;
+    Ok(())
+}
