@@ -3,7 +3,9 @@
 
 mod backup;
 mod certificates;
+mod changes;
 mod gangs;
+mod job_files;
 mod keys;
 mod metrics;
 mod node_owners;
@@ -12,6 +14,7 @@ mod policies;
 mod providers;
 mod rejections;
 mod released;
+mod requeue;
 mod roles;
 mod stores;
 mod submit_batch;

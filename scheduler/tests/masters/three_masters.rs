@@ -8,8 +8,8 @@ use berth_scheduler::MasterConfig;
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    DEADLINE, RunningMaster, configs, expect_error, free_ports, job, ok, output, spec, submit,
-    until, with_deadline,
+    DEADLINE, RunningMaster, cancel_job, configs, expect_error, free_ports, job, ok, output, spec,
+    submit, until, with_deadline,
 };
 
 struct ThreeMasters {
@@ -206,4 +206,46 @@ async fn large_page_through_follower_matches_leader() {
         cluster.stop_all().await;
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_list_each_job_once_through_ends_arrivals_and_a_leader_change() {
+    let mut cluster = ThreeMasters::start().await;
+    cluster.masters[&1].wait_until_upgraded().await;
+    let leader = cluster.leader(1).await;
+    let mut jobs = cluster.masters[&(leader % 3 + 1)].jobs();
+    for id in 1..=12 {
+        assert_eq!(submit(&mut jobs, id, &spec("a", 1000)).await, id);
+    }
+    for id in [6, 3] {
+        cancel_job(&mut jobs, id).await;
+    }
+
+    let mut request = v1::ListJobsRequest {
+        finished: true,
+        page_size: 3,
+        ..Default::default()
+    };
+    let mut listed = Vec::new();
+    // Both listed jobs and those that are still to come end after a page.
+    let mut endings = [vec![11, 1, 8, 9], vec![2, 12, 5, 4]].into_iter();
+    for key in 100..120 {
+        let page = ok(jobs.list(request.clone())).await;
+        listed.extend(page.jobs.iter().map(|job| job.id));
+        request.page_token = page.next_page_token;
+        if request.page_token.is_none() {
+            break;
+        }
+        for id in endings.next().unwrap_or_default() {
+            cancel_job(&mut jobs, id).await;
+        }
+        if let Some(master) = cluster.masters.remove(&leader) {
+            master.stop().await;
+        }
+        let late = submit(&mut jobs, key, &spec("late", 1000)).await;
+        cancel_job(&mut jobs, late).await;
+    }
+    assert_eq!(listed, [12, 11, 10, 9, 8, 7, 5, 4, 2, 1, 3, 6]);
+    drop(jobs);
+    cluster.stop_all().await;
 }

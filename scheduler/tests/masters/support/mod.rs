@@ -51,6 +51,20 @@ impl RunningMaster {
         self.task.await.unwrap().expect("the master stops cleanly");
     }
 
+    /// Waits until the cluster has the version of this release.
+    pub(crate) async fn wait_until_upgraded(&self) {
+        let upgraded = async || {
+            let status = ok(self.cluster().status(v1::StatusRequest {})).await;
+            match status.cluster_version {
+                berth_types::cluster_version::RELEASE_0_5.. => Ok(()),
+                version => Err(version.to_string()),
+            }
+        };
+        until("the cluster is upgraded", DEADLINE, upgraded)
+            .await
+            .unwrap();
+    }
+
     pub(crate) fn channel(&self) -> Channel {
         berth_proto::connect(&self.address).unwrap()
     }
@@ -199,4 +213,19 @@ pub(crate) async fn output(jobs: &mut JobsClient<Channel>, job: u64) -> Vec<u8> 
         output.extend_from_slice(&chunk.data);
     }
     output
+}
+
+pub(crate) async fn cancel_job(jobs: &mut JobsClient<Channel>, job: u64) -> v1::Done {
+    let user = "ada".to_owned();
+    ok(jobs.cancel(v1::CancelJobRequest { job, user })).await
+}
+
+/// Returns a request for ada's job file, whose idempotency key is made unique by `n`.
+pub(crate) fn job_file(n: u64, text: &str) -> v1::SubmitFileRequest {
+    v1::SubmitFileRequest {
+        key: format!("{:032x}", submission_key(n)),
+        text: text.into(),
+        user: "ada".into(),
+        ..Default::default()
+    }
 }
