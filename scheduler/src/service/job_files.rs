@@ -87,6 +87,7 @@ pub(super) async fn amend(
         {
             set_upload(&mut amended, &sent.uploads)?;
         }
+        set_build_archive(&mut amended, &sent.uploads)?;
         Ok(amended)
     })
     .await
@@ -132,6 +133,7 @@ fn read_file(request: v1::SubmitFileRequest, key: u128) -> ReadResult<WorkflowSp
             origin.directory.clone_from(&sent.directory);
         }
         set_upload(spec, &sent.uploads)?;
+        set_build_archive(spec, &sent.uploads)?;
     }
     Ok(workflow)
 }
@@ -185,16 +187,34 @@ fn set_upload(spec: &mut JobSpec, sent: &[v1::Upload]) -> ReadResult<()> {
             .find(|archive| Path::new(&archive.directory) == Path::new(directory))
     };
     let Some(archive) = find(&upload.directory).or_else(|| find("")) else {
-        let message = format!("no archive of {}", upload.directory);
-        let hint = "send it with `Supplies.PutChunks`, and describe it here";
-        return Err(vec![ValidationError::new(
-            "submitter.uploads",
-            message,
-            hint,
-        )]);
+        return Err(missing_archive(&upload.directory));
     };
     upload.index.clone_from(&archive.index);
     upload.sha256.clone_from(&archive.sha256);
     upload.bytes = archive.bytes;
     Ok(())
+}
+
+/// Gives a job's `setup` its files, unless it has those of an earlier job.
+fn set_build_archive(spec: &mut JobSpec, sent: &[v1::Upload]) -> ReadResult<()> {
+    if let Some(setup) = &mut spec.setup
+        && let Some(recipe) = &mut Arc::make_mut(setup).build
+        && recipe.archive.index.is_empty()
+    {
+        let directory = Path::new(&recipe.directory);
+        let found = sent.iter().rfind(|archive| {
+            !archive.directory.is_empty() && directory.starts_with(&archive.directory)
+        });
+        let Some(archive) = found else {
+            return Err(missing_archive(&recipe.directory));
+        };
+        recipe.archive = archive.clone().into();
+    }
+    Ok(())
+}
+
+fn missing_archive(directory: &str) -> Vec<ValidationError> {
+    let message = format!("no archive of {directory}");
+    let hint = "send it with `Supplies.PutChunks`, and describe it here";
+    vec![ValidationError::new("submitter.uploads", message, hint)]
 }

@@ -96,8 +96,15 @@ async fn job_file_is_read_from_the_request_alone() {
     assert_eq!(spec.origin.as_ref().unwrap().directory, "/home/ada");
 
     // The relative begin time does not make a retry another job.
-    let again = ok(jobs.submit_file(file)).await;
+    let again = ok(jobs.submit_file(file.clone())).await;
     assert_eq!((again.jobs, again.duplicate), (first.jobs, true));
+
+    let mut built = job_file(2, "command: run\nsetup: requirements.txt");
+    built.submitter = file.submitter;
+    built.submitter.as_mut().unwrap().uploads[0].directory = "/home/ada".into();
+    let id = ok(jobs.submit_file(built)).await.jobs[0];
+    let spec = job(&mut jobs, id).await.spec;
+    assert_eq!(spec.build_recipe().unwrap().archive.bytes, 1024);
     drop(jobs);
     master.stop().await;
 }
