@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use berth_access_log::AccessRecord;
 use berth_types::AccessKey;
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
@@ -54,6 +55,7 @@ impl Gateway {
         &self,
         headers: &mut HeaderMap,
         arrived: Instant,
+        record: &AccessRecord,
     ) -> Result<CallerKey, GatewayError> {
         if !self.options.requires_keys() {
             require_local(headers)?;
@@ -71,6 +73,8 @@ impl Gateway {
                 .ok_or_else(missing_key)
         };
         let key = self.look_up(arrived, find).await?;
+        record.set_user(&key.user);
+        record.set_key_name(&key.name);
 
         let table = lock(&self.table);
         let is_key = |value: &HeaderValue| key_from_header(&table, value).is_some();

@@ -11,7 +11,7 @@ const RETRY_AFTER_S: &str = "5";
 #[derive(Debug)]
 pub(crate) struct GatewayError {
     status: StatusCode,
-    code: &'static str,
+    pub(crate) code: &'static str,
     message: String,
 }
 

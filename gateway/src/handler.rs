@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
+use berth_access_log::{AccessRecord, LoggedBody};
 use berth_routing::{HashedPrompt, RequestInfo};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Either, Full, Limited};
@@ -36,6 +37,13 @@ const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICES_PREFIX: &str = "/services/";
 /// Carries `USER/NAME` for clients that cannot prefix their paths, such as gRPC clients.
 static SERVICE_HEADER: HeaderName = HeaderName::from_static("berth-service");
+/// The path segments that the access log shows: the gateway's own, and those of common inference APIs.
+#[rustfmt::skip]
+const ROUTE_WORDS: &[&str] = &[
+    "services", "health", "metrics", "targets", "v1", "v2", "api", "models", "chat", "completions", "embeddings",
+    "responses", "messages", "cancel", "realtime", "audio", "speech", "transcriptions", "translations", "images",
+    "generations", "rerank", "score", "tokenize", "detokenize", "generate", "embed", "infer", "predict", "mcp", "sse",
+];
 
 pub(crate) type GatewayResponse = Response<Either<RelayBody, Body>>;
 
@@ -125,7 +133,11 @@ fn named_service<'r>(
 
 impl ResolvedRequest {
     /// Registers the request with its service's load balancer.
-    fn admit(self, caller: CallerKey) -> (ActiveRequest, Box<UpstreamRequest>) {
+    fn admit(
+        self,
+        caller: CallerKey,
+        record: AccessRecord,
+    ) -> (ActiveRequest, Box<UpstreamRequest>) {
         let service = self.service;
         let head = self.head;
         let payload = self.payload;
@@ -171,17 +183,21 @@ impl ResolvedRequest {
             is_follow_up,
         };
         let CallerKey(key) = caller;
-        (ActiveRequest::new(service, key, info), Box::new(outgoing))
+        (
+            ActiveRequest::new(service, key, info, record),
+            Box::new(outgoing),
+        )
     }
 }
 
 impl Gateway {
-    /// Answers one request, turning errors into responses and adding CORS headers.
+    /// Answers and logs one request, turning errors into responses and adding CORS headers.
     pub(crate) async fn handle_request(
         self: Arc<Self>,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         client_ip: HeaderValue,
-    ) -> GatewayResponse {
+    ) -> Response<LoggedBody<Either<RelayBody, Body>>> {
+        let record = AccessRecord::begin(&mut request, ROUTE_WORDS);
         let origin = request.headers().get(ORIGIN).filter(|origin| {
             // Foreign origins are allowed only where an API key controls access.
             self.options.requires_keys() || is_local(origin)
@@ -192,20 +208,24 @@ impl Gateway {
         {
             allowed.map(Either::Right)
         } else {
-            self.try_handle_request(request, client_ip)
+            self.try_handle_request(request, client_ip, &record)
                 .await
-                .unwrap_or_else(|error| error.into_http_response().map(Either::Right))
+                .unwrap_or_else(|error| {
+                    record.set_error(error.code);
+                    error.into_http_response().map(Either::Right)
+                })
         };
         if let Some(origin) = origin {
             cors::allow_origin(response.headers_mut(), origin);
         }
-        response
+        record.respond(response)
     }
 
     async fn try_handle_request(
         &self,
         request: Request<Incoming>,
         client_ip: HeaderValue,
+        record: &AccessRecord,
     ) -> Result<GatewayResponse, GatewayError> {
         let arrived = Instant::now();
         let (mut head, body) = request.into_parts();
@@ -218,13 +238,16 @@ impl Gateway {
         let service_header = head.headers.remove(&SERVICE_HEADER);
         // With the service header, `/health` is the service's own path, and needs a key like any other.
         if head.uri.path() == HEALTH_PATH && service_header.is_none() {
+            record.mark_routine();
             self.check_health()?;
             // Boxing the rare paths keeps the future of every other request small.
             return Ok(Box::pin(self.serve_builtin(CallerKey(None), head)).await);
         }
 
         self.await_routes(arrived).await?;
-        let caller = self.authenticate(&mut head.headers, arrived).await?;
+        let caller = self
+            .authenticate(&mut head.headers, arrived, record)
+            .await?;
         if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
             return Err(too_large());
         }
@@ -253,7 +276,7 @@ impl Gateway {
         self.set_forwarded_headers(&mut request.head, client_ip, prefix);
         // The body counts against the memory budget until forwarding returns.
         let _permit = request.permit.take();
-        let (active, outgoing) = request.admit(caller);
+        let (active, outgoing) = request.admit(caller, record.clone());
         proxy::forward(active, outgoing, prefix).await
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
+use berth_access_log::{AccessRecord, RequestEnd};
 use berth_api::GatewayReport;
 use berth_routing::{
     LoadBalancer, MAX_QUEUED, Micros, RejectReason, ReplicaAttempt, ReplicaOutcome, RequestInfo,
@@ -183,6 +184,7 @@ pub(crate) struct ActiveRequest {
     pub(crate) outcome: ReplicaOutcome,
     /// Input and output token counts, as reported in the response.
     pub(crate) tokens: Option<(u64, u64)>,
+    record: AccessRecord,
 }
 
 impl ActiveRequest {
@@ -190,7 +192,9 @@ impl ActiveRequest {
         service: Arc<RoutedService>,
         key: Option<Arc<AccessKey>>,
         info: RequestInfo,
+        record: AccessRecord,
     ) -> Self {
+        record.set_service(service.name.to_string());
         let arrived = Instant::now();
         let mut state = lock(&service.state);
         let (ticket, decision) = state.balancer.arrive(micros(arrived), info);
@@ -211,6 +215,7 @@ impl ActiveRequest {
             is_complete: false,
             outcome: ReplicaOutcome::Abandoned,
             tokens: None,
+            record,
         }
     }
 
@@ -232,6 +237,7 @@ impl ActiveRequest {
                     };
                     let name = alias
                         .and_then(|alias| state.balancer.replica_model_name(self.ticket, alias));
+                    self.record.set_replica(replica.job.0);
                     self.replica = Some(Arc::clone(&replica));
                     return Ok((replica, name.map(str::to_owned)));
                 }
@@ -310,6 +316,10 @@ impl ActiveRequest {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
+        // This includes a stream that the client closed at its last event.
+        if self.outcome == ReplicaOutcome::Served {
+            self.record.set_end(RequestEnd::Complete);
+        }
         let now = Instant::now();
         if let Some(connection) = self.connection.take()
             && let Some(replica) = &self.replica

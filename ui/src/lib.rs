@@ -25,10 +25,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::serve::ListenerExt;
+use berth_access_log::{AccessRecord, LevelFilter, LogWriter};
 use berth_cli_shared::console::note;
 use berth_cli_shared::{context, failure, process, show};
 use berth_client::Client;
@@ -47,6 +49,14 @@ use crate::process::shutdown_signal;
 const DEFAULT_PORT: u16 = 7680;
 /// Longer than an election, and short enough that a browser soon reports an unreachable cluster.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The path segments that the access log shows.
+#[rustfmt::skip]
+const ROUTE_WORDS: &[&str] = &[
+    "api", "session", "tiles", "find", "jobs", "cause", "explanation", "logs", "shell", "shells", "cancel", "hold",
+    "release", "requeue", "scale", "curves", "groups", "services", "nodes", "drain", "undrain", "pools", "queues",
+    "running", "teams", "usage", "history", "report", "policy", "promote", "rollback", "shadow", "live", "what-if",
+    "index.js", "terminal.js", "style.css",
+];
 
 /// State shared by all requests.
 struct UiServer {
@@ -64,10 +74,20 @@ struct UiServer {
     simulations: Semaphore,
 }
 
+fn describe_call(record: &AccessRecord, user: &str, method: &Method, segments: &[&str]) {
+    record.set_user(user);
+    let is_poll = *method == Method::GET && !matches!(segments, ["jobs", _, "logs"]);
+    let is_keystroke = matches!(segments, ["shells", _]);
+    if is_poll || is_keystroke {
+        record.mark_routine();
+    }
+}
+
 async fn route(
     server: &Arc<UiServer>,
     peer: SocketAddr,
     request: Request,
+    record: &AccessRecord,
 ) -> Result<Response, UiError> {
     let (head, body) = request.into_parts();
     let full_path = head.uri.path();
@@ -91,10 +111,9 @@ async fn route(
         let key = server.auth.redeem_token(&params, peer)?;
         return Ok(reply::json(&json!({ "key": key })));
     }
-    let user = server
-        .auth
-        .authenticate(&server.client, &head.headers)
-        .await?;
+    let signed_in = server.auth.authenticate(&server.client, &head.headers);
+    let user = signed_in.await?;
+    describe_call(record, &user.name, &head.method, &segments);
 
     let params = RequestParams::from_query(head.uri.query());
     let reply_body = match (head.method, &segments[..]) {
@@ -137,10 +156,12 @@ async fn route(
 async fn serve(
     State(server): State<Arc<UiServer>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    request: Request,
+    mut request: Request,
 ) -> Response {
-    let result = route(&server, peer, request).await;
-    reply::with_security_headers(result.unwrap_or_else(UiError::response))
+    let record = AccessRecord::begin(&mut request, ROUTE_WORDS);
+    let result = route(&server, peer, request, &record).await;
+    let response = reply::with_security_headers(result.unwrap_or_else(UiError::response));
+    record.respond(response).map(Body::new)
 }
 
 async fn listen(args: &UiArgs) -> Result<TcpListener, CliError> {
@@ -253,6 +274,13 @@ async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult 
         simulations: Semaphore::new(1),
     });
     print_links(context, &server, local_address, !args.no_open)?;
+    // On a terminal, the log would scroll the link away.
+    let level = if std::io::stderr().is_terminal() {
+        LevelFilter::OFF
+    } else {
+        LevelFilter::INFO
+    };
+    let _log = LogWriter::install(level)?;
 
     let router = Router::new().fallback(serve).with_state(server);
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));

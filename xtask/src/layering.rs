@@ -43,6 +43,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("berth-config", &["berth-types"]),
     ("berth-template", &["berth-types"]),
     ("berth-host", &[]),
+    ("berth-access-log", &[]),
     (
         "berth-accounts",
         &["berth-config", "berth-host", "berth-types"],
@@ -100,6 +101,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "berth-gateway",
         &[
+            "berth-access-log",
             "berth-api",
             "berth-client",
             "berth-host",
@@ -238,6 +240,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "berth-ui",
         &[
+            "berth-access-log",
             "berth-client",
             "berth-cli-shared",
             "berth-host",
@@ -250,6 +253,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "berth-cli",
         &[
+            "berth-access-log",
             "berth-api",
             "berth-ssh",
             "berth-agent-protocol",

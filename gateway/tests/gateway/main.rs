@@ -1,6 +1,7 @@
 //! Tests the gateway between scripted clients and replicas on raw TCP connections.
 #![allow(clippy::unwrap_used)] // Test helpers may panic, as tests do.
 
+mod access_log;
 mod inference;
 mod restart;
 

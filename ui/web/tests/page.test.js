@@ -2,12 +2,13 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { resolve } from "node:path";
 import { after, before, test } from "node:test";
 import axe from "axe-core";
 import { admit, berth, json, killMasters, reaches, startCluster, submit } from "./cluster.js";
-import { endAll, firstLine, launchBrowser, run, start, until } from "./processes.js";
+import { dir, endAll, firstLine, launchBrowser, run, start, until } from "./processes.js";
 
 const MARKUP = "<img src=x onerror=alert(1)><b>bold";
 const TRAINING = `
@@ -358,6 +359,14 @@ test("views and actions go on when the leader is killed", async () => {
   await press("Roll back");
   assert.equal((await json("policy")).mode, "live");
   startAgain();
+});
+
+test("the access log has actions, but neither polls nor the link's token", async () => {
+  const read = () => readFileSync(resolve(dir, "ui.log"), "utf8");
+  const action = /route="\/api\/nodes\/drain" status=200 bytes=\d+ end="complete" user=/;
+  await until("the action is logged", async () => action.test(read()));
+  assert.doesNotMatch(read(), /route="\/api\/tiles" status=200/);
+  assert.ok(!read().includes(link.split("token=")[1]));
 });
 
 test("without any master the page says so, and recovers by itself", async () => {

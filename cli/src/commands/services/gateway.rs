@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use berth_access_log::{LevelFilter, LogWriter};
 use berth_gateway::{Gateway, GatewayConfig, HandoverListener};
 use berth_tls::PublicAcceptor;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::args::GatewayArgs;
-use crate::console::note;
+use crate::console::printable_lines;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::process::shutdown_signal;
@@ -86,6 +87,9 @@ pub(crate) async fn run(context: &CommandContext, args: GatewayArgs) -> CliResul
         tls,
         require_keys: args.keys,
     });
+    let log = LogWriter::install(LevelFilter::INFO)?;
+    // This thread serves the requests, so it must not wait for standard error.
+    let note = |text: &str| log.note(&printable_lines(text));
     note(&format!("the gateway listens at {url}"));
 
     let drain_signal = async {
