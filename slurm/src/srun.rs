@@ -46,11 +46,26 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         .env_var("SLURM_JOB_ID")
         .or_else(|| host.env_var("SLURM_JOBID"))
         .filter(|id| !id.is_empty());
-    let exit = match options.get("jobid").map(str::to_owned).or(enclosing_job) {
+    let mut job = options.get("jobid").map(str::to_owned).or(enclosing_job);
+    if job.is_none()
+        && let Some(id) = enclosing_allocation(host)
+        // A batch script unsets `SLURM_JOB_ID` to get a new job.
+        && host.client_for_job(id)?.job(id).await?.spec.batch.is_none()
+    {
+        job = Some(id.to_string());
+    }
+    let exit = match job {
         Some(id) => run_in_job(host, &id, programs).await?,
         None => run_in_new_job(host, programs).await?,
     };
     Ok(u8::try_from(exit.shell_code()).unwrap_or(u8::MAX))
+}
+
+/// The allocation whose command has called `srun`. That of a job file has no `SLURM_JOB_ID`, which would mislead
+/// frameworks.
+fn enclosing_allocation(host: &CommandHost) -> Option<JobId> {
+    host.env_var("BERTH_ALLOCATION")?;
+    Some(JobId(host.env_var("BERTH_JOB_ID")?.parse().ok()?))
 }
 
 /// Splits the command line at each `:`. A part without a command takes that of the next.
@@ -163,6 +178,10 @@ async fn run_in_job(
     // With `--jobid`, the caller's variables may describe a different job.
     if !is_inside {
         environment::remove_parent_job_variables(&mut inherited);
+        // A job file's allocation lacks the variables through which steps inherit its layout.
+        if !programs[0].options.has("jobid") && allocation.job.spec.batch.is_none() {
+            inherited.extend(allocation.variables());
+        }
     }
     // Options are inherited only from the caller's actual environment, but tasks still get any job variables that the
     // caller removed.

@@ -169,6 +169,16 @@ async fn steps_start_immediately_and_run_concurrently() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bare_srun_in_allocation_starts_the_layouts_tasks() {
+    let cluster = small_cluster().await;
+    let script = r#"echo 'echo task $SLURM_PROCID of $SLURM_NTASKS in job $BERTH_JOB_ID' > task
+        printf '%s\n' 'allocation = true' 'layout = { nodes = 1, tasks = 2 }' 'command = "srun sh task | sort; srun -n 1 sh task"' > a.toml
+        berth submit a.toml --logs"#;
+    let expected = ["task 0 of 2 in job 1\ntask 1 of 2 in job 1\ntask 0 of 1 in job 1"];
+    assert_prints(&cluster, script, &expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resume_arguments_need_a_checkpoint_and_unread_one_is_reported() {
     let cluster = small_cluster().await;
     // Job 1 gets `--from PATH` only in its second attempt, and the space in the path must survive. Job 2 restarts
