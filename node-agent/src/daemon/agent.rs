@@ -470,6 +470,10 @@ impl Agent {
             cuda_ordinals: gpus
                 .and_then(GpuInventory::cuda_ordinals)
                 .unwrap_or_default(),
+            driver_indices: (0..)
+                .zip(slots())
+                .map(|(gpu, _)| self.driver_index(gpu))
+                .collect(),
             gpu_order: slots().map(position).collect(),
             gpu_files: hides_gpus.then(|| slots().map(files).collect()),
             render_nodes: is_amd.then(|| slots().map(render_node).collect()),

@@ -45,6 +45,8 @@ pub(crate) struct LaunchContext {
     pub(crate) gpu_uuids: Vec<String>,
     /// CUDA device ordinals by GPU index; empty if they are uncertain.
     pub(crate) cuda_ordinals: Vec<String>,
+    /// The driver's index of each GPU's card; empty if the configuration declares the GPUs.
+    pub(crate) driver_indices: Vec<Option<u16>>,
     /// Each GPU's position in the order in which CUDA or ROCm counts; `None` for a MIG instance or an unknown GPU.
     pub(crate) gpu_order: Vec<Option<u32>>,
     /// Device files by GPU index, where known. `None` if the node does not hide other jobs' GPUs.
@@ -345,6 +347,7 @@ fn environment(
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
         cuda_ordinals: cuda_ordinals(launch, node, resources, manifest),
+        driver_indices: node.driver_indices.clone(),
         work_dir: manifest.exec_setup.work_dir.clone(),
         now_s: resources.now_s,
         uid_gid: resources.uid_gid,

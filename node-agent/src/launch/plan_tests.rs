@@ -37,6 +37,7 @@ fn case(changes: &[InputChange]) -> PlanInputs {
             masters: vec!["m1:7600".into()],
             gpu_uuids: vec!["GPU-a".into(), "GPU-b".into()],
             cuda_ordinals: vec!["1".into(), "0".into()],
+            driver_indices: Vec::new(),
             gpu_order: vec![Some(1), Some(0)],
             gpu_files: None,
             render_nodes: None,
@@ -413,6 +414,16 @@ fn slurm_variables_give_directory_gpus_and_end_time() {
     assert_eq!(env["SLURM_SUBMIT_DIR"], "/work");
     assert_eq!(env["SLURM_JOB_GPUS"], "0,1");
     assert_eq!(env["SLURM_JOB_END_TIME"], "1060");
+}
+
+#[test]
+fn slurm_gpus_are_the_drivers_cards() {
+    let renumbered: InputChange = |case| case.node.driver_indices = vec![Some(5), Some(2)];
+    let partitioned: InputChange = |case| case.node.driver_indices = vec![Some(3), Some(3)];
+    for (change, cards) in [(renumbered, "2,5"), (partitioned, "3")] {
+        let env = plan(&[change, two_ranks]).unwrap().env;
+        assert_eq!(env["SLURM_JOB_GPUS"], cards);
+    }
 }
 
 #[test]

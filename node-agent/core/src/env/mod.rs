@@ -42,6 +42,8 @@ pub struct LocalEnv {
     pub gpu_uuids: Vec<String>,
     /// CUDA device ordinals in PCI bus order, which more programs accept than UUIDs; empty if they are uncertain.
     pub cuda_ordinals: Vec<String>,
+    /// The driver's index of each GPU's card, by index in the roster; `None` for a lost card.
+    pub driver_indices: Vec<Option<u16>>,
     pub work_dir: String,
     /// Unix time on the node.
     pub now_s: u64,

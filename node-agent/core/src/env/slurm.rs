@@ -1,6 +1,8 @@
 //! Slurm's variables, from which frameworks detect their rank and peers. All or none are set, because a partial set
 //! misleads some frameworks.
 
+use std::collections::BTreeSet;
+
 use berth_agent_protocol::LaunchTask;
 use berth_types::hostlist;
 use berth_types::slurm_env::{CLUSTER_NAME, run_length_encode};
@@ -115,8 +117,17 @@ pub(super) fn set_job_variables(
         set("SLURM_MEM_PER_NODE", node_mib.to_string());
     }
     if !launch.gpus.is_empty() {
-        // Roster indices, not CUDA ordinals.
-        let gpus = comma_separated(accessible_gpus(launch));
+        // The driver's indices, not CUDA ordinals. The partitions of a card share its index.
+        let card = |gpu: u16| match local.driver_indices.get(usize::from(gpu)) {
+            Some(index) => *index,
+            // The configuration declares the GPUs.
+            None => Some(gpu),
+        };
+        let cards: BTreeSet<u16> = accessible_gpus(launch)
+            .into_iter()
+            .filter_map(card)
+            .collect();
+        let gpus = comma_separated(cards);
         set("SLURM_JOB_GPUS", gpus.clone());
         set("SLURM_STEP_GPUS", gpus);
     }
