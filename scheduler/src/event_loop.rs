@@ -28,6 +28,7 @@ use crate::peers::{OutgoingMessage, PeerLinks};
 use crate::planning::PolicyThread;
 use crate::provider;
 use crate::readers::ConfirmedRead;
+use crate::request_log;
 use crate::sessions::{Outbox, ToAgent};
 use crate::shared::{LeaderStatus, MasterContext};
 use crate::snapshots::SnapshotTask;
@@ -406,6 +407,7 @@ impl EventLoop {
             Effect::Read(read) => self.dispatch_read(read),
             Effect::HistoryGap { through } => self.on_history_gap(through),
             Effect::Publish(events) => {
+                request_log::log_events(self.replica.state(), &events);
                 let sender = &self.sinks.shared.events;
                 if sender.receiver_count() > 0 {
                     let _ = sender.send(Arc::new(events));

@@ -39,6 +39,7 @@ mod peers;
 mod planning;
 mod provider;
 mod readers;
+mod request_log;
 pub mod restore;
 pub mod salvage;
 mod service;

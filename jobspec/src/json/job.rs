@@ -89,6 +89,7 @@ fn base_summary(job: &JobView) -> Value {
 /// The summary plus the spec, attempts, checkpoints, progress and steps.
 pub fn full(job: &JobView) -> Value {
     let mut value = summary(job);
+    value["request_id"] = json!(job.request_id.map(|id| id.to_string()));
     value["labels"] = labels_value(&job.spec);
     value["spec"] = spec_value(&job.spec);
     let attempt = job.attempt.as_ref();

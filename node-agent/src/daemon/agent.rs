@@ -292,6 +292,7 @@ impl Agent {
     pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
         self.mark_warm_start(key, &mut exit);
         tracing::debug!(
+            target: "requests",
             job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason,
             "task ended"
         );

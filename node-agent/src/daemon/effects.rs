@@ -126,7 +126,12 @@ fn save_fence(agent: &mut Agent, fence: Fence) {
 
 fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let key = launch.key;
-    tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
+    tracing::debug!(
+        target: "requests",
+        request_id = launch.request_id.map(tracing::field::display),
+        job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name,
+        "task accepted"
+    );
     agent.writers.set(key, true);
     let context = agent.launch_context(key.job);
     let preparer = Arc::clone(&agent.preparer);

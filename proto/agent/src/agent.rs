@@ -17,8 +17,8 @@ use berth_types::{
     CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, EnvironmentId, Epoch,
     GenerationOrder, GpuEvent, GpuShare, GradientCompression, HealthCheck, HostLoad, HostReport,
     JobEnvironment, JobId, LostNodePolicy, MembershipReport, NodeHook, ProbeOrder, ProbeStatus,
-    SignalDelivery, StepExit, StopNotice, StoreLocation, SubmitContext, TaskInventory, TaskKey,
-    TaskProgress, TaskRules, TaskSecret, UsageReport,
+    RequestId, SignalDelivery, StepExit, StopNotice, StoreLocation, SubmitContext, TaskInventory,
+    TaskKey, TaskProgress, TaskRules, TaskSecret, UsageReport,
 };
 use serde::{Deserialize, Serialize};
 
@@ -139,6 +139,8 @@ pub struct LaunchTask {
     /// The built environment that the task runs in.
     #[serde(default)]
     pub environment: Option<EnvironmentId>,
+    #[serde(default)]
+    pub request_id: Option<RequestId>,
 }
 
 impl LaunchTask {

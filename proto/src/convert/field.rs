@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use berth_types::pod_workload::PodWorkload;
-use berth_types::{EnvironmentId, Epoch, JobId, MasterId, NodeId, Rank};
+use berth_types::{EnvironmentId, Epoch, JobId, MasterId, NodeId, Rank, RequestId};
 
 use super::{DecodeError, decode_u16};
 
@@ -100,6 +100,7 @@ macro_rules! id_fields {
 }
 
 id_fields!(JobId: u64, EnvironmentId: u64, MasterId: u64, Epoch: u32, NodeId: u32, Rank: u32);
+id_fields!(RequestId: u64);
 
 impl WireField<String> for PodWorkload {
     type Error = Infallible;

@@ -83,7 +83,7 @@ convert! {
         restarts, checkpoints, checkpoint_locations as places, progress,
         restart_cost_ms as at_stake_ms, checkpoints_first as saves_first, array, element,
         waits_for, parameters, service, replica_of, borrowed_milligpu as lent_milligpu, position,
-        unblocked_ms, steps, cancelled_by, expected_start as expected, durable,
+        unblocked_ms, steps, cancelled_by, expected_start as expected, durable, request_id,
     }
     encode {
         node_names: value.node_names.iter().map(|(id, name)| (id.0, name.clone())).collect(),

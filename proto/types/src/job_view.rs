@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::metric_series::MetricValue;
 use crate::{
     ArrayElement, Attempt, CheckpointLocations, CheckpointRecord, DurableStatus, FinalOutcome,
-    IndexRanges, JobDependency, JobId, JobSpec, JobState, NodeId, PastAttempt, ServiceView,
-    StepRecord,
+    IndexRanges, JobDependency, JobId, JobSpec, JobState, NodeId, PastAttempt, RequestId,
+    ServiceView, StepRecord,
 };
 
 /// Maximum number of jobs or events in one page of a response.
@@ -202,6 +202,8 @@ pub struct JobView {
     /// `None` unless the job's checkpoints go to an object store.
     #[serde(default)]
     pub durable: Option<Box<DurableStatus>>,
+    #[serde(default)]
+    pub request_id: Option<RequestId>,
 }
 
 impl JobView {
@@ -241,6 +243,7 @@ impl JobView {
             position: None,
             unblocked_ms: 0,
             durable: None,
+            request_id: None,
         }
     }
 }

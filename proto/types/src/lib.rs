@@ -60,6 +60,7 @@ pub mod pods;
 pub mod pool;
 pub mod progress;
 pub mod queue;
+mod request_id;
 pub mod requested;
 pub mod resources;
 pub mod role;
@@ -150,6 +151,7 @@ pub use queue::{
     DEFAULT_QUEUE, GpuSharing, NO_LIMIT, QueueChange, QueueLimits, QueueQuota, QueueState,
     QueueView,
 };
+pub use request_id::RequestId;
 pub use requested::{OriginalRequest, RequestedGroup};
 pub use resources::{GpuShare, MILLI, WorkerResources};
 pub use role::RoleSpec;

@@ -583,6 +583,7 @@ fn build_launch(
         secrets: super::secrets::with_script(&layout.secrets, script_for(state, job, task)),
         batch: layout.batch.clone(),
         submitted_ms: job.submitted_ms,
+        request_id: job.request_id,
         origin: spec.origin.clone(),
         watch: layout.rendered.watch.clone(),
         usable_millicpu: usable_millicpu(state, spec, task),

@@ -87,6 +87,7 @@ fn base_view(job: &Job, state: JobState) -> JobView {
         steps: job.steps().cloned().collect(),
         cancelled_by: batch.map_or_else(String::new, |batch| batch.cancelled_by.clone()),
         unblocked_ms: job.unblocked_ms,
+        request_id: job.request_id,
         reason: String::new(),
         reason_text: String::new(),
         ended_ms: None,

@@ -186,6 +186,7 @@ fn overview_text(job: &JobView, now_ms: u64) -> String {
         ("reason", reason_text(job)),
         ("outcome", or_empty(job.outcome.as_ref().map(outcome_text))),
         ("submitted", rfc3339(job.submitted_ms)),
+        ("request", or_empty(job.request_id.map(|id| id.to_string()))),
         ("started", or_empty(job.started_ms.map(rfc3339))),
         ("ended", or_empty(job.ended_ms.map(rfc3339))),
         ("time", time_text(job, now_ms)),

@@ -74,7 +74,7 @@ impl TestNode {
         let agent = Command::new(AGENT_BINARY)
             .arg("--config")
             .arg(self.dir.path().join("agent.toml"))
-            .env("BERTH_LOG", "info,berth_agent=debug")
+            .env("BERTH_LOG", "info,berth_agent=debug,requests=debug")
             // Tests check that tasks and hooks do not inherit this.
             .env("SECRET_OF_THE_AGENT", "s")
             .envs(self.env.iter().map(|(name, value)| (name, value)))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_replica::Replica;
-use berth_types::{ErrorKind, JobFilter};
+use berth_types::{ArraySpec, ErrorKind, IndexRanges, JobFilter, RequestId};
 
 use crate::cluster::{ReplicaCluster, drain_request, gang};
 
@@ -119,4 +119,29 @@ fn oversized_request_is_rejected() {
     let error = cluster.expect_error(drain_request("n1", &"x".repeat(900_000)));
     assert_eq!(error.reason, "REQUEST_TOO_LARGE");
     assert!(cluster.replicas[&leader].is_serving());
+}
+
+#[test]
+fn request_id_reaches_agents_from_a_later_leader() {
+    let mut array = gang(1);
+    array.array = Some(Box::new(ArraySpec {
+        indices: IndexRanges::from_sorted(0..2),
+        ..ArraySpec::default()
+    }));
+    for spec in [gang(1), array] {
+        let mut cluster = ReplicaCluster::new(3);
+        let key = cluster.submission_key();
+        let spec = Arc::new(spec);
+        let response = cluster.call(Request::Submit { key, spec });
+        let Response::Submitted { job, .. } = response else {
+            panic!("{response:?}")
+        };
+        cluster.change_leader();
+        cluster.add_node(1);
+        cluster.heartbeat_and_run([1], 1_000);
+
+        let expected = Some(RequestId::from_key(key));
+        assert_eq!(cluster.job(job).request_id, expected);
+        assert_eq!(cluster.take_launches(1)[0].request_id, expected);
+    }
 }

@@ -8,7 +8,7 @@ use berth_types::metric_series::JobMetricSeries;
 use berth_types::{
     ArrayElement, Attempt, AttemptEnd, AttemptPhase, BorrowedGpus, CheckpointLocations,
     CheckpointRecord, DurableStatus, Epoch, FinalOutcome, GoodputLedger, JobDependency, JobId,
-    JobProgress, JobSpec, JobState, NodeId, PastAttempt, Rank, TaskPhase, TaskPlacement,
+    JobProgress, JobSpec, JobState, NodeId, PastAttempt, Rank, RequestId, TaskPhase, TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +126,9 @@ pub struct Job {
     /// As `idle_warned_ms`, for the job's own idle timeout.
     #[serde(default)]
     pub unused_warned_ms: Option<u64>,
+    /// Kept here because a job may start long after its key has expired. `None` before cluster version 18.
+    #[serde(default)]
+    pub request_id: Option<RequestId>,
 }
 
 /// The number of an attempt's live tasks in each phase.
@@ -266,6 +269,7 @@ impl Job {
             readiness: BTreeMap::new(),
             unblocked_ms: 0,
             failed_build: None,
+            request_id: None,
         }
     }
 

@@ -219,14 +219,16 @@ fn states_and_finished_jobs_round_trip() {
         panic!("expected one finished job: {finished:?}");
     };
     assert!(job.ledger.is_some());
+    let mut older = job.clone();
+    older.job.request_id = None;
     // A job without a ledger is written in the first format, which older masters read too.
     let without_ledger = FinishedJob {
         ledger: None,
-        ..job.clone()
+        ..older.clone()
     };
     for (job, layout, format) in [
         (job, RecordLayout::Growing, 3),
-        (job, RecordLayout::Fixed, 2),
+        (&older, RecordLayout::Fixed, 2),
         (&without_ledger, RecordLayout::Fixed, 1),
     ] {
         let bytes = encode_finished(job, layout);
@@ -251,7 +253,9 @@ fn clear_newer_fields(state: &mut State) {
     state.outcomes_known_from = 0;
     state.cancelled_elements = 0;
     for id in state.jobs.keys().copied().collect::<Vec<_>>() {
-        Arc::make_mut(&mut state.jobs[&id]).checkpointing = None;
+        let job = Arc::make_mut(&mut state.jobs[&id]);
+        job.checkpointing = None;
+        job.request_id = None;
     }
 }
 

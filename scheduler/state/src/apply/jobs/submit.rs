@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::cluster_version::REQUESTS_SINCE;
-use berth_types::{FinalOutcome, JobId, JobSpec, QueueLimits, ValidationError};
+use berth_types::cluster_version::{RELEASE_0_5, REQUESTS_SINCE};
+use berth_types::{FinalOutcome, JobId, JobSpec, QueueLimits, RequestId, ValidationError};
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
@@ -52,7 +52,7 @@ impl Transition<'_> {
 
         let id = JobId(self.state.next_job.max(1));
         self.remember_key(key, hash, id);
-        self.create_job(id, spec);
+        self.create_job(id, key, spec);
         Ok((id, false))
     }
 
@@ -94,9 +94,12 @@ impl Transition<'_> {
     }
 
     /// Creates a job from a fully validated spec. `id` must be the next free id.
-    pub(super) fn create_job(&mut self, id: JobId, spec: &Arc<JobSpec>) {
+    pub(super) fn create_job(&mut self, id: JobId, key: u128, spec: &Arc<JobSpec>) {
         self.state.next_job = spec.next_free_id(id).0;
         let mut job = Job::new(id, self.with_admission_needs(spec), self.now());
+        if self.state.cluster_version >= RELEASE_0_5 {
+            job.request_id = Some(RequestId::from_key(key));
+        }
         let was_moved = false;
         if self.may_be_outdated(spec)
             && let Some(renewed) = renewed_spec(self.state, &job, &job.spec, was_moved)

@@ -36,7 +36,7 @@ impl Transition<'_> {
 
         self.remember_key(submission.key, submission.hash, first);
         for (index, spec) in graph.order.iter().zip(&specs) {
-            self.create_job(ids[*index], spec);
+            self.create_job(ids[*index], submission.key, spec);
             self.propagate_changes();
         }
         Ok((first, false))

@@ -54,6 +54,7 @@ impl Transition<'_> {
             let mut job = Job::new(JobId(self.state.next_job), Arc::clone(&spec), self.now());
             self.state.next_job = self.state.next_job.saturating_add(1);
             job.not_before_ms = service.not_before_ms;
+            job.request_id = service.request_id;
             job.replica = Some(Box::new(ReplicaStatus {
                 service: id,
                 ..ReplicaStatus::default()
