@@ -83,7 +83,7 @@ export interface NodeDetails {
   agent_version: string;
   connected: boolean;
   health: Health;
-  gpus: { health: Health }[];
+  gpus: { health: Health; readings: { driver_index?: number } | null }[];
   cpus: number;
   cpus_used: number;
   memory_bytes: number;
@@ -123,6 +123,7 @@ export interface Task {
 export interface Job extends Summary {
   /** Its command and figures are not for this person. */
   hidden: boolean;
+  request_id: string | null;
   labels: Record<string, string>;
   spec: {
     booking: { account: string; qos: string } | null;

@@ -8,7 +8,7 @@ import { resolve } from "node:path";
 import { after, before, test } from "node:test";
 import axe from "axe-core";
 import { admit, berth, json, killMasters, reaches, startCluster, submit } from "./cluster.js";
-import { dir, endAll, firstLine, launchBrowser, run, start, until } from "./processes.js";
+import { dir, endAll, env, firstLine, launchBrowser, run, start, until } from "./processes.js";
 
 const MARKUP = "<img src=x onerror=alert(1)><b>bold";
 const TRAINING = `
@@ -91,6 +91,7 @@ const views = () => [
 ];
 
 before(async () => {
+  env.BERTH_LOG = "info,requests=debug";
   await startCluster({ failover: true });
   ids.gang = await submit(training(900, { name: MARKUP, labels: { note: MARKUP }, workers: 2, gpus: 1 }));
   ids.sweep = await submit(training(0, { gpus: 1, parameters: { TEXT: [MARKUP, "plain"] } }));
@@ -367,6 +368,49 @@ test("the access log has actions, but neither polls nor the link's token", async
   await until("the action is logged", async () => action.test(read()));
   assert.doesNotMatch(read(), /route="\/api\/tiles" status=200/);
   assert.ok(!read().includes(link.split("token=")[1]));
+});
+
+test("a job's request id is on its page, and in the logs of masters and agent", async () => {
+  const { request_id: id } = await json("job", ids.gang);
+  await open(`jobs/${ids.gang}`);
+  await sees(id);
+  for (const name of ["master-1", "master-2", "master-3", "agent"])
+    assert.ok(readFileSync(resolve(dir, `${name}.log`), "utf8").includes(id), name);
+});
+
+test("the Policy view opens with the gain, and has one row of speeds for each family", async (t) => {
+  await open("policy");
+  await page.locator("main .card").first().getByText("Not known yet").waitFor();
+  const replay = { at: "2020-01-01T00:00:00Z", jobs: 90, recorded_s: 660, simulated_s: 600, error: -0.09 };
+  const speeds = [
+    { family: MARKUP, gpu_model: "h100", speed: 1, log_sd: 0.05, runs: 4 },
+    { family: MARKUP, gpu_model: "a100", speed: 0.5, log_sd: 0.3, runs: 0 },
+    { family: "bert", gpu_model: "h100", speed: 1, log_sd: 0.1, runs: 1 },
+  ];
+  await replaceIn(t, "policy", () => ({ replay, speeds, since: "2020-01-02T00:00:00Z" }));
+  for (const [fifo, text] of [
+    [600, "as long as under fifo"],
+    [625, "within the replay's error"],
+    [400, "50% more time than under fifo."],
+    [800, "25% less time than under fifo."],
+  ]) {
+    replay.simulated_fifo_s = fifo;
+    await page.reload();
+    await sees(text);
+  }
+  await sees("The policy has changed since");
+  await seesRow(MARKUP, { h100: "±5% · 4 runs", a100: "±30% · estimate" });
+  await checkMarkupAndAxe("policy");
+});
+
+test("a GPU shows the driver's index where it differs", async (t) => {
+  const { nodes } = await json("nodes");
+  nodes[0].gpus[0].readings = { driver_index: 5 };
+  await replaceIn(t, "nodes?*", () => ({ nodes }));
+  await open("?node=gpu-01");
+  await sees("0 (driver's index 5)");
+  await page.getByLabel("Arrow keys select a GPU").press("ArrowDown");
+  await sees("gpu-01 GPU 0 (driver's index 5)");
 });
 
 test("without any master the page says so, and recovers by itself", async () => {

@@ -56,6 +56,7 @@ function Why({ job }: { job: Job }): JSX.Element {
         ["Command", !job.hidden && <code>{commands.join("\n")}</code>],
         ["Parameters", pairs(job.parameters)],
         ["Labels", pairs(job.labels)],
+        ["Request ID", job.request_id],
         [
           "Suggested request",
           job.better_request.map(({ key, value, because }) => `${key} = ${value}: ${because}`).join("\n"),

@@ -25,6 +25,12 @@ export function useDetails(nodes: Node[]): [Map<string, NodeDetails>, Refusal | 
   return [new Map(data?.nodes.map((details) => [details.name, details])), error];
 }
 
+/** Berth's index, which its commands take, and the driver's where that differs. */
+export function gpuLabel(details: NodeDetails | undefined, index: number): string {
+  const card = details?.gpus[index]?.readings?.driver_index ?? index;
+  return card === index ? String(index) : `${index} (driver's index ${card})`;
+}
+
 /** The keys close an open dialog when another admin gets there first, so that it cannot turn into the opposite action. */
 export function DrainButton({ node: { name, state } }: { node: Node }): JSX.Element {
   if (state === "draining") {
@@ -44,7 +50,10 @@ export function DrainButton({ node: { name, state } }: { node: Node }): JSX.Elem
 function Details({ details }: { details: NodeDetails }): JSX.Element {
   const events = [details, ...details.gpus]
     .flatMap(({ health }, at) =>
-      [...health.history, ...health.evidence].map((event) => ({ ...event, subject: at ? `GPU ${at - 1}` : "node" })),
+      [...health.history, ...health.evidence].map((event) => ({
+        ...event,
+        subject: at ? `GPU ${gpuLabel(details, at - 1)}` : "node",
+      })),
     )
     .sort((one, other) => Date.parse(other.at) - Date.parse(one.at))
     .slice(0, MAX_HEALTH_EVENTS);
@@ -82,7 +91,7 @@ export function NodeView({ cluster, node, session }: { cluster: Cluster; node: N
     </>
   );
   const columns: Column<Placed>[] = [
-    { name: "GPU", cell: ({ index }) => index },
+    { name: "GPU", cell: ({ index }) => gpuLabel(details, index) },
     {
       name: "Job",
       cell: ({ gpu }) => gpu[0].map((id) => <JobLink key={id} id={id} name={cluster.jobs.get(id)?.[0]} />),

@@ -7,16 +7,8 @@ import { Card, Empty, Facts, JobLink, Pending, Said, State, Table } from "../par
 import { Filter } from "../parts/filters";
 import { param } from "../route";
 import type { Session, Summary } from "../types";
-import { ago, count, duration, figure, own, plural } from "../words";
-
-interface Replay {
-  at: string;
-  jobs: number;
-  recorded_s: number;
-  simulated_s: number;
-  simulated_fifo_s: number;
-  error: number;
-}
+import { ago, count, figure, own, plural } from "../words";
+import { type FamilySpeed, Gains, type Replay, Speeds } from "./gains";
 
 interface Stage {
   mode: string;
@@ -33,7 +25,7 @@ interface Rollout extends Stage {
   notes: Record<string, number>;
   decisions: number;
   fallbacks: Record<string, number>;
-  speeds: { family: string; gpu_model: string; speed: number; log_sd: number; runs: number }[];
+  speeds: FamilySpeed[];
   degraded: { node: string; gpu: number | null; speed: number; faults_per_month: number; evidence: string }[];
   runtime_errors: { day: string; jobs: number; factor: number }[];
   replay: Replay | null;
@@ -183,26 +175,7 @@ function Measurements({
 }: Pick<Rollout, "speeds" | "degraded" | "runtime_errors">): JSX.Element {
   return (
     <>
-      <Card title="Speed by job family and GPU model">
-        {speeds.length === 0 ? (
-          <Empty>
-            Nothing is measured yet. Speeds are compared once jobs have run on a cluster with several GPU models.
-          </Empty>
-        ) : (
-          <Table
-            name="Speeds"
-            rows={speeds}
-            keyOf={(row) => `${row.family} ${row.gpu_model}`}
-            columns={[
-              { name: "Family", cell: (row) => row.family },
-              { name: "GPU model", cell: (row) => row.gpu_model },
-              { name: "Relative speed", kind: "number", cell: (row) => row.speed.toFixed(2) },
-              { name: "Error", kind: "number", cell: (row) => `±${Math.round(100 * row.log_sd)} %` },
-              { name: "Source", cell: (row) => (row.runs ? plural(row.runs, "run") : "estimate") },
-            ]}
-          />
-        )}
-      </Card>
+      <Speeds speeds={speeds} />
       <div class="pair">
         <Card title="Slow and unreliable hardware">
           {degraded.length === 0 ? (
@@ -243,29 +216,6 @@ function Measurements({
   );
 }
 
-/** The last week beside its simulations. */
-function LastWeek({ replay }: { replay: Replay | null }): JSX.Element {
-  const error = replay && `${replay.error < 0 ? "−" : "+"}${Math.round(100 * Math.abs(replay.error))} %`;
-  return (
-    <Card title="Last week's mean completion time">
-      {replay ? (
-        <Facts
-          of={[
-            ["What happened", `${duration(replay.recorded_s)}, over ${plural(replay.jobs, "job")}`],
-            ["Simulated under fifo", duration(replay.simulated_fifo_s)],
-            ["Simulated under this policy", `${duration(replay.simulated_s)}, so the simulation's error is ${error}`],
-            ["Replayed", ago(replay.at)],
-          ]}
-        />
-      ) : (
-        <Empty>
-          <Said text="`berth policy train` compares the last week with a simulation under fifo." />
-        </Empty>
-      )}
-    </Card>
-  );
-}
-
 export function Policy({ session }: { session: Session }): JSX.Element {
   const live = useLive<Rollout>("policy");
   if (!live.data) return <Pending live={live} />;
@@ -300,6 +250,7 @@ export function Policy({ session }: { session: Session }): JSX.Element {
   );
   return (
     <>
+      <Gains replay={rollout.replay} changed={rollout.since} />
       <Card title="Policy" tools={tools}>
         <Facts
           of={[
@@ -328,7 +279,6 @@ export function Policy({ session }: { session: Session }): JSX.Element {
           ]}
         />
       </Card>
-      <LastWeek replay={rollout.replay} />
       <Measurements {...rollout} />
       <div class="pair">
         <Card title="Weights and evaluation results">

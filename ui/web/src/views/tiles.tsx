@@ -7,6 +7,7 @@ import { blank, fitted, Pixels, useWidth } from "../parts/canvas";
 import { change, link, param } from "../route";
 import { colour, colourOfName, theme } from "../theme";
 import { percent, plural } from "../words";
+import { gpuLabel, useDetails } from "./node";
 
 /** A held GPU is idle below this use, and hot from this temperature on. */
 export const IDLE_PERCENT = 10;
@@ -84,7 +85,7 @@ function draw(pen: CanvasRenderingContext2D, layout: Layout, cluster: Cluster, n
   }
 }
 
-function describe(cluster: Cluster, node: Node, index: number): string {
+function describe(cluster: Cluster, node: Node, index: number, label: string): string {
   const gpu = node.gpus[index];
   if (!gpu) return `${node.name} · ${node.state}`;
   const [jobs, , use, memory, heat, fault] = gpu;
@@ -94,7 +95,7 @@ function describe(cluster: Cluster, node: Node, index: number): string {
     memory !== null && `memory ${memory}%`,
     heat !== null && `${heat} °C`,
   ];
-  return [`${node.name} GPU ${index}`, node.model, holders.join(", ") || "free", ...readings, fault, node.reason]
+  return [`${node.name} GPU ${label}`, node.model, holders.join(", ") || "free", ...readings, fault, node.reason]
     .filter(Boolean)
     .join(" · ");
 }
@@ -104,6 +105,7 @@ export function Tiles({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }): 
   const [[at, index], point] = useState<[node: number, gpu: number]>([-1, 0]);
   const [width, by] = [useWidth(box), param("by")];
   const [layout, node] = [lay(nodes, width), nodes[at]];
+  const [details] = useDetails(node ? [node] : []);
   useLayoutEffect(() => {
     const pen = blank(canvas.current, width, Math.ceil(nodes.length / layout.columns) * layout.cell[1]);
     if (pen) draw(pen, layout, cluster, nodes, by);
@@ -150,7 +152,9 @@ export function Tiles({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }): 
         )}
       </div>
       <p class="caption" aria-live="polite">
-        {node ? describe(cluster, node, index) : "Hover over a GPU to see its job. Click to open its node."}
+        {node
+          ? describe(cluster, node, index, gpuLabel(details.get(node.name), index))
+          : "Hover over a GPU to see its job. Click to open its node."}
       </p>
     </>
   );
