@@ -1,4 +1,5 @@
-//! Tests of the guarantees in `docs/operate/teams.md`, under every policy. Reasons such as `AssocGrpGRES` are Slurm's.
+//! Tests of the guarantees in `docs/operate/teams.md` and `priorities.md`, under every policy.
+//! Reasons such as `AssocGrpGRES` are Slurm's.
 
 use std::sync::Arc;
 
