@@ -2,6 +2,7 @@
 //!
 //! A job is placed only on nodes that have its environment, so it holds and preempts nothing for a build. The round is
 //! planned again as if all nodes had it. The nodes that would then start the job, or are next in line for it, build.
+//! That plan reuses the proposal without its scorer, so the policy sees nothing of it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +10,12 @@ use std::sync::Arc;
 
 use berth_state::{BuildPhase, EnvironmentRecord, Job, JobStart, PendingKey, State};
 use berth_types::builds::BuildUpdate;
-use berth_types::{EnvironmentId, JobId, NodeId};
+use berth_types::{EnvironmentId, JobId, JobSpec, NodeId};
 
 use crate::backfill::release::RuntimeSource;
+use crate::capacity::ClusterCapacity;
+use crate::capacity::shape::GpuMatch;
+use crate::resize::lend::can_grow;
 use crate::round::SchedulingRound;
 use crate::{
     BackfillReservation, CapacityCache, ClusterSnapshot, MAX_WAIT_REASONS, Plan, PlanLimits,
@@ -39,6 +43,14 @@ impl Planner {
             self.build_cache = None;
             return;
         }
+        // Builds take far longer than the interval between a large cluster's full passes.
+        if self.skipped.lending && self.skipped.full_pass_until_ms.is_some() {
+            return;
+        }
+        add_resets(view, plan);
+        if !self.may_need_builds(view, proposal) {
+            return;
+        }
         let proposal = Proposal {
             remaining: RemainingJobs::InQueueOrder,
             scorer: None,
@@ -54,8 +66,8 @@ impl Planner {
         let early = round.early_placements();
         let ideal = round.finish();
         self.index = index;
+        plan.stats.node_checks += ideal.stats.node_checks;
 
-        add_resets(view, plan);
         for (id, nodes) in wanted_nodes(state, plan, &ideal, &early) {
             // On a busy cluster the wanted nodes change faster than builds end, so all running builds count.
             let running = state.environments[&id]
@@ -73,6 +85,50 @@ impl Planner {
             explain_waits(state, &ideal, plan);
         }
     }
+
+    /// True if a job that may start, grow or move lacks its environment on a node that suits it.
+    fn may_need_builds(&mut self, view: &ClusterSnapshot, proposal: &Proposal) -> bool {
+        let state = &view.state;
+        let mut ids = Vec::from_iter(state.next_specs.keys().copied());
+        let growing = state.resizable.iter().filter(|id| {
+            state
+                .job(**id)
+                .is_some_and(|job| job.lacks_workers() || can_grow(job))
+        });
+        ids.extend(growing);
+        for bundle in &proposal.bundles {
+            ids.extend(bundle.actions.iter().map(|action| action.job()));
+        }
+        if state.index.nodes.evicting > 0 {
+            for node in state.nodes.values().filter(|node| node.drain.is_some()) {
+                ids.extend(node.jobs.keys());
+            }
+        }
+        // A deadline moves a job between spot and other nodes.
+        if !view.pools.is_empty() {
+            self.index.sync(state, view.now_ms);
+            ids.extend(self.index.deadlines(state).iter().map(|(_, id)| *id));
+        }
+
+        let jobs = ids.into_iter().filter_map(|id| state.job(id));
+        let pending = state.request_groups.keys().map(|request| request.spec());
+        let mut specs = pending.chain(jobs.map(|job| &job.spec));
+        let capacity = self.cache.take(state);
+        let is_needed = specs.any(|spec| has_unbuilt_class(&capacity, spec));
+        self.cache.put_back(capacity);
+        is_needed
+    }
+}
+
+fn has_unbuilt_class(capacity: &ClusterCapacity, spec: &JobSpec) -> bool {
+    let Some(id) = spec.environment_id() else {
+        return false;
+    };
+    capacity.classes.iter().any(|class| {
+        let mut groups = spec.groups.iter();
+        !class.has_environment(id)
+            && groups.any(|group| GpuMatch::for_node(group, &class.spec) != GpuMatch::No)
+    })
 }
 
 impl SchedulingRound<'_> {

@@ -25,7 +25,7 @@ use berth_state::{Node, State};
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{GroupSpec, JobId, NodeId, TaskPlacement};
 
-use crate::capacity::class::{NodeClass, NodeClassKey, nvlink_groups};
+use crate::capacity::class::{BuildRule, NodeClass, NodeClassKey, nvlink_groups};
 use crate::capacity::domains::TopologyDomains;
 use crate::capacity::free::{
     CapacityChange, CapacityMode, FreeAmounts, FreeCapacity, TaskClaim, signed_bytes,
@@ -118,6 +118,14 @@ impl ClusterCapacity {
         records: impl Iterator<Item = &'n Arc<Node>>,
         mode: CapacityMode,
     ) -> Self {
+        Self::with_build_rule(records, mode, BuildRule::Built)
+    }
+
+    pub(crate) fn with_build_rule<'n>(
+        records: impl Iterator<Item = &'n Arc<Node>>,
+        mode: CapacityMode,
+        build_rule: BuildRule,
+    ) -> Self {
         let mut nodes = Vec::new();
         let mut classes = Vec::new();
         let mut amounts = FreeAmounts::default();
@@ -132,6 +140,7 @@ impl ClusterCapacity {
                     spec,
                     name,
                     environments: &record.environments,
+                    build_rule,
                 })
                 .or_insert_with(|| {
                     classes.push(NodeClass {
@@ -139,7 +148,7 @@ impl ClusterCapacity {
                         node_count: 0,
                         nvlink_groups: nvlink_groups(spec),
                         environments: Arc::clone(&record.environments),
-                        assumes_builds: false,
+                        build_rule,
                     });
                     u32::try_from(classes.len() - 1).unwrap_or(u32::MAX)
                 });
@@ -217,14 +226,6 @@ impl ClusterCapacity {
             access: NodeAccess::Later,
             ..self
         }
-    }
-
-    /// Lets shapes match the nodes that have yet to build their environment. Call it before any shape is interned.
-    pub(crate) fn assuming_builds(mut self) -> Self {
-        for class in &mut self.classes {
-            class.assumes_builds = true;
-        }
-        self
     }
 
     /// Runs `trial` without marking any node as touched. It must release everything that it allocates.

@@ -9,6 +9,7 @@ use berth_types::NodeId;
 use imbl::ordmap::DiffItem;
 
 use crate::capacity::ClusterCapacity;
+use crate::capacity::class::BuildRule;
 use crate::capacity::free::CapacityMode;
 use crate::capacity::shape::RequestShape;
 use crate::place::fits_at_min_size;
@@ -21,14 +22,13 @@ pub struct CapacityCache {
     capacity: Option<ClusterCapacity>,
     /// The capacity of the empty cluster, built on first use.
     empty_cluster: Option<ClusterCapacity>,
-    /// See [`ClusterCapacity::assuming_builds`].
-    assumes_builds: bool,
+    build_rule: BuildRule,
 }
 
 impl CapacityCache {
     pub(crate) fn assuming_builds() -> Self {
         Self {
-            assumes_builds: true,
+            build_rule: BuildRule::Buildable,
             ..Self::default()
         }
     }
@@ -39,19 +39,15 @@ impl CapacityCache {
         if let Some(mut capacity) = self.capacity.take() {
             let is_reusable = previous
                 .diff(&state.nodes)
-                .all(|change| apply_node_change(&mut capacity, &change));
+                .all(|change| apply_node_change(&mut capacity, &change, self.build_rule));
             if is_reusable {
                 capacity.reset(state.request_groups.len());
                 return capacity;
             }
         }
         self.empty_cluster = None;
-        let capacity = ClusterCapacity::from_state(state);
-        if self.assumes_builds {
-            capacity.assuming_builds()
-        } else {
-            capacity
-        }
+        let nodes = state.nodes.values().filter(|node| node.is_schedulable());
+        ClusterCapacity::with_build_rule(nodes, CapacityMode::Current, self.build_rule)
     }
 
     /// Stores the capacity from [`take`](Self::take) again. It may have allocations, but no closed nodes.
@@ -67,15 +63,8 @@ impl CapacityCache {
     /// Returns the capacity as if nothing ran. The caller must not allocate from it.
     pub(crate) fn empty_cluster(&mut self) -> &mut ClusterCapacity {
         self.empty_cluster.get_or_insert_with(|| {
-            let capacity = ClusterCapacity::from_nodes(
-                self.nodes.values().filter(|node| node.is_schedulable()),
-                CapacityMode::Empty,
-            );
-            if self.assumes_builds {
-                capacity.assuming_builds()
-            } else {
-                capacity
-            }
+            let nodes = self.nodes.values().filter(|node| node.is_schedulable());
+            ClusterCapacity::with_build_rule(nodes, CapacityMode::Empty, self.build_rule)
         })
     }
 }
@@ -84,6 +73,7 @@ impl CapacityCache {
 fn apply_node_change(
     capacity: &mut ClusterCapacity,
     change: &DiffItem<'_, '_, NodeId, Arc<Node>>,
+    build_rule: BuildRule,
 ) -> bool {
     let (old, new) = match change {
         DiffItem::Add(_, node) | DiffItem::Remove(_, node) => return !node.is_schedulable(),
@@ -103,7 +93,9 @@ fn apply_node_change(
     new.is_schedulable()
         && old.spec == new.spec
         && old.is_named == new.is_named
-        && old.environments == new.environments
+        && build_rule
+            .exceptions(&old.environments)
+            .eq(build_rule.exceptions(&new.environments))
         && old.host_capacity() == new.host_capacity()
         && gpus.all(|(old, new)| old.blocked == new.blocked && old.foreign == new.foreign)
 }

@@ -11,6 +11,29 @@ use berth_types::{EnvironmentId, NodeSpec};
 /// GPU indexes of a node by NVLink group.
 pub(crate) type NvlinkGroups = Vec<Vec<u16>>;
 
+/// Which environments count as present on a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum BuildRule {
+    #[default]
+    Built,
+    /// Also those that it could build.
+    Buildable,
+}
+
+impl BuildRule {
+    /// The environments by which a node differs from one without builds. Other phases split no class.
+    pub(crate) fn exceptions(self, phases: &BuildPhases) -> impl Iterator<Item = EnvironmentId> {
+        let telling = match self {
+            Self::Built => BuildPhase::Ready,
+            Self::Buildable => BuildPhase::Paused,
+        };
+        phases
+            .iter()
+            .filter(move |(_, phase)| **phase == telling)
+            .map(|(id, _)| *id)
+    }
+}
+
 /// A set of interchangeable nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeClass {
@@ -19,16 +42,15 @@ pub(crate) struct NodeClass {
     pub(crate) node_count: u32,
     pub(crate) nvlink_groups: Arc<NvlinkGroups>,
     pub(crate) environments: Arc<BuildPhases>,
-    /// Whether environments that the nodes could build count as present.
-    pub(crate) assumes_builds: bool,
+    pub(crate) build_rule: BuildRule,
 }
 
 impl NodeClass {
     pub(crate) fn has_environment(&self, id: EnvironmentId) -> bool {
-        match self.environments.get(&id) {
-            Some(BuildPhase::Ready) => true,
-            Some(BuildPhase::Paused) => false,
-            Some(BuildPhase::Building | BuildPhase::Missing) | None => self.assumes_builds,
+        let phase = self.environments.get(&id);
+        match self.build_rule {
+            BuildRule::Built => phase == Some(&BuildPhase::Ready),
+            BuildRule::Buildable => phase != Some(&BuildPhase::Paused),
         }
     }
 
@@ -67,6 +89,7 @@ pub(crate) struct NodeClassKey<'a> {
     /// The node's name, if some job names it.
     pub(crate) name: Option<&'a str>,
     pub(crate) environments: &'a BuildPhases,
+    pub(crate) build_rule: BuildRule,
 }
 
 impl NodeClassKey<'_> {
@@ -86,7 +109,10 @@ impl Ord for NodeClassKey<'_> {
             .then_with(|| self.spec.admission.cmp(&other.spec.admission))
             .then_with(|| self.spec.cloud.cmp(&other.spec.cloud))
             .then_with(|| self.name.cmp(&other.name))
-            .then_with(|| self.environments.cmp(other.environments))
+            .then_with(|| {
+                let own = self.build_rule.exceptions(self.environments);
+                own.cmp(self.build_rule.exceptions(other.environments))
+            })
     }
 }
 

@@ -11,6 +11,7 @@ use berth_state::{Job, Node};
 use berth_types::{JobId, NodeId, TaskPlacement};
 
 use super::precedence::NodePrecedence;
+use crate::capacity::class::BuildRule;
 use crate::capacity::free::CapacityMode;
 use crate::policy::{ClusterSnapshot, LaunchRequest, NodePool, PoolOffering};
 use crate::{BackfillMask, ClusterCapacity, ShapeTable, excluding_reservations, place};
@@ -232,8 +233,11 @@ impl<'a> OfferingSupply<'a> {
         Self {
             pool,
             offering,
-            capacity: ClusterCapacity::from_nodes(nodes.iter(), CapacityMode::Current)
-                .assuming_builds(),
+            capacity: ClusterCapacity::with_build_rule(
+                nodes.iter(),
+                CapacityMode::Current,
+                BuildRule::Buildable,
+            ),
             unlaunched: nodes.iter().skip(present).map(|node| node.id).collect(),
             recorded: recorded.cloned().collect(),
             launch_users: BTreeMap::new(),

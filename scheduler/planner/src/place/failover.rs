@@ -9,6 +9,7 @@ use std::sync::Arc;
 use berth_state::{Job, Node, State};
 use berth_types::{AttemptEnd, AttemptPhase, JobId, NodeId, TeamId};
 
+use crate::capacity::class::BuildRule;
 use crate::capacity::free::CapacityMode;
 use crate::capacity::shape::{ShapeId, ShapeTable};
 use crate::capacity::{BackfillMask, ClusterCapacity};
@@ -40,8 +41,11 @@ impl<'a> FailoverPlanner<'a> {
         let existing = state.nodes.values().filter(|node| node.is_schedulable());
         let mut planner = Self {
             state,
-            capacity: ClusterCapacity::from_nodes(existing.chain(&records), CapacityMode::Current)
-                .assuming_builds(),
+            capacity: ClusterCapacity::with_build_rule(
+                existing.chain(&records),
+                CapacityMode::Current,
+                BuildRule::Buildable,
+            ),
             shapes: ShapeTable::new(),
             queues: QueueAccounts::new(state, state.time_ms),
             incoming: incoming.iter().map(|node| node.id).collect(),

@@ -281,7 +281,7 @@ mod tests {
             spec: spec.into(),
             node_count: 1,
             environments: Default::default(),
-            assumes_builds: false,
+            build_rule: Default::default(),
         };
         let free = NodeFreeResources {
             gpus: vec![WHOLE_GPU; 3],

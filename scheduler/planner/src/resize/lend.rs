@@ -182,7 +182,7 @@ impl<'a> SchedulingRound<'a> {
 }
 
 /// True if a job may get more workers now. A job that can regroup must be ready for newcomers.
-fn can_grow(job: &Job) -> bool {
+pub(crate) fn can_grow(job: &Job) -> bool {
     let (Some(attempt), Some(group)) = (&job.attempt, job.sole_gang()) else {
         return false;
     };

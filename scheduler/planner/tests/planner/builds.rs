@@ -187,3 +187,31 @@ fn users_share_no_environment_and_old_agents_build_none() {
     let plan = round(&mut cluster);
     assert!(plan.builds.is_empty() && plan.bundles.is_empty());
 }
+
+#[test]
+fn built_environments_cost_no_second_plan() {
+    let node_checks = |cluster: &TestCluster| {
+        let proposal = lab::in_queue_order(BackfillMode::BehindReservation);
+        let mut plan = Plan::default();
+        Planner::new().plan_builds(
+            &cluster.view(),
+            &proposal,
+            &PlanLimits::default(),
+            &mut plan,
+        );
+        plan.stats.node_checks
+    };
+    // Either no job with a setup waits, or every node has the environment.
+    for jobs in [1, 5] {
+        let mut cluster = cluster_of(2);
+        for _ in 0..jobs {
+            cluster.submit(job(1, "uv.lock")).unwrap();
+        }
+        assert!(node_checks(&cluster) > 0);
+        round(&mut cluster);
+        end_builds(&mut cluster, None);
+        round(&mut cluster);
+        cluster.submit(lab::job(1, 1_000)).unwrap();
+        assert_eq!(node_checks(&cluster), 0);
+    }
+}
