@@ -92,6 +92,7 @@ pub struct AgentCore {
     pub(crate) registered: bool,
     /// The latest session whose leader asked for usage reports.
     pub(crate) usage_session: Option<u64>,
+    pub(crate) idle_timeout_jobs: BTreeSet<JobId>,
     /// The latest session whose leader supports generations and standbys.
     pub(crate) resizing_session: Option<u64>,
     /// The latest session whose leader supports shards and uploads.
@@ -148,6 +149,7 @@ impl AgentCore {
             session: None,
             registered: false,
             usage_session: None,
+            idle_timeout_jobs: BTreeSet::new(),
             resizing_session: None,
             stores_session: None,
             standbys: StandbyPool::default(),

@@ -49,6 +49,7 @@ impl AgentCore {
         effects: &mut Vec<AgentEffect>,
     ) {
         self.usage_session = directive.wants_usage.then_some(session);
+        self.idle_timeout_jobs = directive.idle_timeout_jobs.iter().copied().collect();
         if directive.knows_epilogs {
             self.announce_epilogs();
         }

@@ -25,7 +25,7 @@ pub(crate) struct UsageMeter {
     pub(crate) host: Option<HostUsage>,
     /// When the task last had a connection, or was first sampled.
     connected_ms: Option<u64>,
-    /// How long it has had neither a connection nor GPU work; `None` unless it runs and was sampled.
+    /// How long it has had neither a connection nor GPU work; `None` unless it runs under an idle timeout.
     unused_ms: Option<u64>,
 }
 
@@ -206,7 +206,10 @@ impl AgentCore {
                 let idle_ms = gpu_idle_ms.get(&(key.job, *gpu));
                 unused_ms = unused_ms.min(idle_ms.copied().unwrap_or(0));
             }
-            task.meter.unused_ms = Some(unused_ms);
+            task.meter.unused_ms = self
+                .idle_timeout_jobs
+                .contains(&key.job)
+                .then_some(unused_ms);
         }
     }
 

@@ -351,6 +351,9 @@ pub struct Directive {
     /// Builds that end without a result. Applied before `builds`.
     #[serde(default)]
     pub cancel_builds: Vec<EnvironmentId>,
+    /// All of the node's jobs that have an idle timeout. Their tasks report even without usage.
+    #[serde(default)]
+    pub idle_timeout_jobs: Vec<JobId>,
 }
 
 /// Confirms that the leader knows of an attempt's epilog, so that the epilog sees its job as completing.

@@ -30,7 +30,7 @@ convert! {
         generations, standbys, drop_standbys, describe, deliveries, completions, stop_notes,
         masters, checks, show_stacks, shares, notices, intervals, signals, copy, drop_copies,
         stop_tasks, knows_stores, uploads, cancel_uploads, site_store, save_outputs,
-        knows_builds, builds, cancel_builds,
+        knows_builds, builds, cancel_builds, idle_timeout_jobs,
     }
     encode {
         checkpoints_recorded: value.checkpoints_recorded.iter()

@@ -127,6 +127,7 @@ fn header_only(directive: &v1::Directive) -> v1::Directive {
         knows_stores: directive.knows_stores,
         knows_builds: directive.knows_builds,
         reboot: directive.reboot,
+        idle_timeout_jobs: directive.idle_timeout_jobs.clone(),
         ..v1::Directive::default()
     }
 }

@@ -125,7 +125,10 @@ fn unused_time_ends_with_a_connection_or_gpu_work() {
     let mut agent = agent_with_two_gpus();
     let task = key(1, 1, 0);
     agent.run_task(on_gpu(task, 0));
+    agent.step(AgentInput::Connections([].into()));
+    assert!(request_usage(&mut agent).is_empty(), "it has no timeout");
     let sample = |agent: &mut TestAgent, connected: Option<TaskKey>| {
+        agent.send(|directive| directive.idle_timeout_jobs = vec![task.job]);
         agent.step(AgentInput::Connections(connected.into_iter().collect()));
         request_usage(agent)[&1].unused_ms
     };

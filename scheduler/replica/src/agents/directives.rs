@@ -20,6 +20,7 @@ use super::session::NodeSession;
 use super::standbys::StandbyTracker;
 use super::task_validity::is_awaited;
 use super::uploads::UploadTracker;
+use super::usage::has_idle_timeout;
 use super::{builds, orphans, speculation};
 use crate::Effect;
 use crate::launch::{self, LaunchBuilder, task_key};
@@ -109,6 +110,7 @@ impl Leader<'_> {
                 applied: self.applied,
                 lease_ms: self.config.lease_ms,
                 wants_usage: true,
+                idle_timeout_jobs: session.idle_timeout_jobs.clone(),
                 knows_epilogs: true,
                 // 0 orders no reboot.
                 reboot: rebooting_incarnation(self.state, session).unwrap_or(0),
@@ -276,7 +278,11 @@ fn refresh_node(
     added |= context
         .standbys
         .refresh(launcher, record, session, context.now_ms);
+    session.idle_timeout_jobs.clear();
     for (job, attempt) in launch::attempts_on(state, record) {
+        if has_idle_timeout(job) {
+            session.idle_timeout_jobs.push(job.id);
+        }
         // The node may have only a speculative copy, which is handled separately.
         if state.tasks_on(job, node).next().is_none() {
             continue;

@@ -64,6 +64,7 @@ pub(super) struct NodeSession {
     pub(super) ready_standbys: Option<BTreeSet<JobId>>,
     pub(super) sent_health_tests: BTreeSet<HealthCheck>,
     pub(super) builds: super::builds::SessionBuilds,
+    pub(super) idle_timeout_jobs: Vec<JobId>,
     /// Whether the master addresses and revocations have to be sent.
     pub(super) peers_due: bool,
     /// The next directive, while it is being built.

@@ -98,6 +98,11 @@ impl AttemptMeter {
     }
 }
 
+/// A removed timeout counts until its warning is lifted.
+pub(super) fn has_idle_timeout(job: &Job) -> bool {
+    job.spec.idle_timeout_ms > 0 || job.unused_warned_ms.is_some()
+}
+
 impl Leader<'_> {
     pub(super) fn on_usage(&mut self, session: u64, key: TaskKey, report: &UsageReport) {
         let node = self.agents.node_of(session);
@@ -108,7 +113,7 @@ impl Leader<'_> {
         let has_timeout = self
             .state
             .job(key.job)
-            .is_some_and(|job| job.spec.idle_timeout_ms > 0 || job.unused_warned_ms.is_some());
+            .is_some_and(|job| has_idle_timeout(job));
         if report.usage == MeasuredUsage::default() && !has_timeout {
             return;
         }

@@ -100,7 +100,13 @@ impl Transition<'_> {
         let Some(job) = self.state.job_mut(id) else {
             return;
         };
+        let idle_timeout_ms = job.spec.idle_timeout_ms;
         change(Arc::make_mut(&mut job.spec));
+        if job.spec.idle_timeout_ms != idle_timeout_ms {
+            let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+            self.touched_nodes
+                .extend(tasks.map(|task| task.placement.node));
+        }
         if job.is_pending() {
             self.state.add_pending(id);
         }
