@@ -24,7 +24,8 @@ pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Direct
     // Loading reads a file, so do it only once, and only if a task has secrets.
     let mut loaded_keys = None;
     let builds = directive.builds.iter_mut().map(|order| &mut order.launch);
-    for launch in directive.launch.iter_mut().chain(builds) {
+    let standbys = directive.standbys.iter_mut().map(|order| &mut order.launch);
+    for launch in directive.launch.iter_mut().chain(builds).chain(standbys) {
         if launch.secrets.is_empty() {
             continue;
         }
