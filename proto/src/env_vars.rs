@@ -10,6 +10,10 @@ use berth_types::{AllocationKind, CheckpointWatch, SubmitContext};
 
 /// On AMD's GPUs, a copy of `CUDA_VISIBLE_DEVICES`. HIP prefers it, and frameworks refuse to start if they differ.
 pub const HIP_DEVICES: &str = "HIP_VISIBLE_DEVICES";
+/// The alternative to [`HIP_DEVICES`]: the job's GPUs, among which `CUDA_VISIBLE_DEVICES` then counts.
+pub const ROCR_DEVICES: &str = "ROCR_VISIBLE_DEVICES";
+/// A job's choice of [`HIP_DEVICES`]; `0` chooses [`ROCR_DEVICES`].
+pub const USE_HIP: &str = "BERTH_USE_HIP";
 /// Directory from which the job was submitted. Tasks start there if it exists on the node and is writable.
 pub const SUBMIT_DIR: &str = "BERTH_SUBMIT_DIR";
 /// Set if standard input is passed on to rank 0.

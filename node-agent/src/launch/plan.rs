@@ -3,7 +3,7 @@
 //! Planning is pure: it reads no files, clocks or environment variables. Everything that had to be looked up or created
 //! is passed in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -294,6 +294,10 @@ fn cuda_ordinals(
     if !hides_gpus && container.is_none_or(ContainerSpec::has_all_devices) {
         return node.cuda_ordinals.clone();
     }
+    ordinals_within_job(launch, node)
+}
+
+fn ordinals_within_job(launch: &LaunchTask, node: &LaunchContext) -> Vec<String> {
     let position = |gpu: u16| *node.gpu_order.get(usize::from(gpu))?;
     let accessible = Vec::from_iter(accessible_gpus(launch).into_iter().map(position));
     if accessible.contains(&None) {
@@ -304,6 +308,31 @@ fn cuda_ordinals(
         earlier.count().to_string()
     };
     node.gpu_order.iter().map(ordinal).collect()
+}
+
+/// HIP's variable overrides what a script sets in `CUDA_VISIBLE_DEVICES`, so upgraded clusters keep ROCm's.
+fn uses_rocr(launch: &LaunchTask, node: &LaunchContext) -> bool {
+    let choice = launch.env.get(env_vars::USE_HIP);
+    node.render_nodes.is_some() && choice.map_or(!launch.prefers_hip, |value| value == "0")
+}
+
+fn set_amd_variables(
+    launch: &LaunchTask,
+    node: &LaunchContext,
+    ordinals: &[String],
+    env: &mut Env,
+) {
+    if uses_rocr(launch, node) {
+        let ordinal = |gpu: u16| ordinals.get(usize::from(gpu))?.parse::<u32>().ok();
+        let visible = BTreeSet::from_iter(accessible_gpus(launch).into_iter().filter_map(ordinal));
+        let devices = Vec::from_iter(visible.iter().map(u32::to_string)).join(",");
+        env.insert(env_vars::ROCR_DEVICES.into(), devices);
+    } else if node.render_nodes.is_some() {
+        // Ray and verl refuse ROCm's own variable, which would also renumber the GPUs.
+        env.remove(env_vars::ROCR_DEVICES);
+        let devices = env.get("CUDA_VISIBLE_DEVICES").cloned().unwrap_or_default();
+        env.insert(env_vars::HIP_DEVICES.into(), devices);
+    }
 }
 
 /// The task's command. With watched checkpoints it is wrapped in the supervisor, and comes with the error message for a
@@ -338,6 +367,7 @@ fn environment(
     let in_image = manifest.container.is_some();
     let prepared = &resources.prepared;
     let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
+    let ordinals = cuda_ordinals(launch, node, resources, manifest);
     let local = LocalEnv {
         base: base_environment(launch, node, manifest)?,
         socket: node.layout.task_socket().display().to_string(),
@@ -346,7 +376,11 @@ fn environment(
         resume_step: prepared.resume.as_ref().map(|record| record.step),
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
-        cuda_ordinals: cuda_ordinals(launch, node, resources, manifest),
+        cuda_ordinals: if uses_rocr(launch, node) {
+            ordinals_within_job(launch, node)
+        } else {
+            ordinals.clone()
+        },
         driver_indices: node.driver_indices.clone(),
         work_dir: manifest.exec_setup.work_dir.clone(),
         now_s: resources.now_s,
@@ -358,12 +392,7 @@ fn environment(
     // These legacy variables are meant for the agent, which has read them into `origin`.
     env.retain(|name, _| name != env_vars::INPUT && name != env_vars::TERMINAL);
     env_vars::set_public_vars(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
-    if node.render_nodes.is_some() {
-        // Ray and verl refuse ROCm's own variable, which would also renumber the GPUs.
-        env.remove("ROCR_VISIBLE_DEVICES");
-        let devices = env.get("CUDA_VISIBLE_DEVICES").cloned().unwrap_or_default();
-        env.insert(env_vars::HIP_DEVICES.into(), devices);
-    }
+    set_amd_variables(launch, node, &ordinals, &mut env);
     // A process forked from a standby cannot enter the mount namespace that bind mounts need.
     if node.standby == Some(Ok(())) && manifest.exec_setup.binds.is_empty() {
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);

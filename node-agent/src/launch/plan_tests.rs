@@ -374,6 +374,7 @@ fn amd_task_gets_hip_variable_instead_of_rocr() {
     let amd: InputChange = |case| {
         case.node.render_nodes = Some(Vec::new());
         case.launch.gpus = vec![whole_gpu(0)];
+        case.launch.prefers_hip = true;
         case.launch.env = Arc::new([("ROCR_VISIBLE_DEVICES".into(), "7".into())].into());
     };
     let rows: &[(&[InputChange], &str)] = &[(&[amd], "1"), (&[amd, hide_gpus], "0")];
@@ -383,6 +384,22 @@ fn amd_task_gets_hip_variable_instead_of_rocr() {
         assert_eq!(env["CUDA_VISIBLE_DEVICES"], *visible);
         assert!(!env.contains_key("ROCR_VISIBLE_DEVICES"));
     }
+}
+
+#[test]
+fn amd_task_of_upgraded_cluster_keeps_rocr_variable() {
+    let amd: InputChange = |case| {
+        case.node.render_nodes = Some(Vec::new());
+        case.launch.gpus = vec![whole_gpu(0)];
+    };
+    let env = plan(&[amd]).unwrap().env;
+    assert_eq!(env["ROCR_VISIBLE_DEVICES"], "1");
+    assert_eq!(env["CUDA_VISIBLE_DEVICES"], "0");
+    assert!(!env.contains_key("HIP_VISIBLE_DEVICES"));
+
+    let hip: InputChange =
+        |case| case.launch.env = Arc::new([("BERTH_USE_HIP".into(), "1".into())].into());
+    assert_eq!(plan(&[amd, hip]).unwrap().env["HIP_VISIBLE_DEVICES"], "1");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use berth_agent_core::{PrepareError, PreparedTask};
-use berth_proto::env_vars::HIP_DEVICES;
+use berth_proto::env_vars::{HIP_DEVICES, ROCR_DEVICES};
 use berth_proto::v1::StepImage;
 use berth_types::{ContainerImage, TaskKey};
 use sha2::{Digest, Sha256};
@@ -170,6 +170,7 @@ impl TaskPreparer {
             INHERITED_PREFIXES
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
+                || (name == ROCR_DEVICES && container.has_all_devices())
         }));
         for variable in GPU_VARIABLES {
             if container.has_gpus

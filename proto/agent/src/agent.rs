@@ -141,6 +141,9 @@ pub struct LaunchTask {
     pub environment: Option<EnvironmentId>,
     #[serde(default)]
     pub request_id: Option<RequestId>,
+    /// On AMD's GPUs, set `HIP_VISIBLE_DEVICES` instead of `ROCR_VISIBLE_DEVICES`, unless the job chooses.
+    #[serde(default)]
+    pub prefers_hip: bool,
 }
 
 impl LaunchTask {

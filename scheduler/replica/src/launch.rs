@@ -10,6 +10,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{
     ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo, TaskStores,
 };
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::{
     Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, JobId, JobSpec, NodeId,
     Rank, SecretValue, ServiceProbe, StoreAccess, TaskKey, TaskPhase, TaskRecord, TaskSecret,
@@ -589,6 +590,7 @@ fn build_launch(
         usable_millicpu: usable_millicpu(state, spec, task),
         queue: spec.queue.clone(),
         joins: false,
+        prefers_hip: state.initial_version >= RELEASE_0_5,
         stores: layout.dataset_stores.clone(),
         environment: spec.environment_id(),
         gradient_compression: spec.gradient_compression,

@@ -1,6 +1,6 @@
 //! Builds a task's environment from the variables that `srun` sends and those that only its node knows.
 
-use berth_proto::env_vars::HIP_DEVICES;
+use berth_proto::env_vars::{HIP_DEVICES, ROCR_DEVICES};
 use berth_proto::v1::{PlannedTask, TaskPlan};
 use berth_slurm::environment::EnvMap;
 
@@ -68,8 +68,8 @@ fn set_gpu_variables(env: &mut EnvMap, node_env: &EnvMap, task: &PlannedTask) {
         env.insert("SLURM_STEP_GPUS".to_owned(), step_gpus.join(","));
     }
     env.extend(GPU_VARIABLES.map(|name| (name.to_owned(), task_gpus.clone())));
-    if node_env.contains_key(HIP_DEVICES) {
-        env.remove("ROCR_VISIBLE_DEVICES");
+    if node_env.contains_key(HIP_DEVICES) && !node_env.contains_key(ROCR_DEVICES) {
+        env.remove(ROCR_DEVICES);
         env.insert(HIP_DEVICES.to_owned(), task_gpus);
     }
 }
