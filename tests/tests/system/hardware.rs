@@ -91,6 +91,7 @@ async fn check_node(devices: usize, prepare: impl FnOnce(&mut TestCluster)) -> N
 fn assert_healthy_for_a_week(node: &NodeView) {
     let context = GpuContext {
         record: None,
+        forgives_old_errors: false,
         gpus: &node.spec.gpus,
         jobs: BTreeMap::new(),
     };

@@ -8,6 +8,7 @@ use super::record::NodeHealth;
 use super::xid;
 use super::xid::XidClass::{Contained, Link, Unlisted};
 use crate::State;
+use crate::command::RELEASE_0_5;
 
 /// XIDs (the NVIDIA driver's error reports) count towards a forecast for this long.
 const XID_WINDOW_MS: u64 = 24 * 3_600_000;
@@ -20,6 +21,8 @@ pub struct GpuContext<'a> {
     pub gpus: &'a [GpuInfo],
     /// The jobs on each GPU.
     pub jobs: BTreeMap<u16, BTreeSet<JobId>>,
+    /// Ignore the memory errors in a first reading, so that an upgrade withdraws no GPU that has been working.
+    pub forgives_old_errors: bool,
 }
 
 impl<'a> GpuContext<'a> {
@@ -37,6 +40,7 @@ impl<'a> GpuContext<'a> {
             record: state.health.get(&node).map(AsRef::as_ref),
             gpus: node_record.map_or(&[], |node| &node.spec.gpus),
             jobs,
+            forgives_old_errors: state.initial_version < RELEASE_0_5,
         }
     }
 

@@ -246,6 +246,7 @@ mod tests {
         let gpus = vec![gpu; 4];
         let with_jobs = |jobs: [u64; 4]| GpuContext {
             record: None,
+            forgives_old_errors: false,
             gpus: &gpus,
             jobs: (0..)
                 .zip(jobs)

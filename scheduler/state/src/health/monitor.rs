@@ -205,6 +205,7 @@ impl SignHistory {
             Some(before) => count.checked_sub(before).unwrap_or(count),
             // Otherwise every new leader would take the GPU out again for the same errors.
             None if context.was_tested(reading.gpu) => 0,
+            None if context.forgives_old_errors => 0,
             None => count,
         };
         if new_errors == 0 || !context.is_usable(reading.gpu) {
@@ -330,6 +331,20 @@ impl SignHistory {
 mod tests {
     use super::*;
     use crate::health::NodeHealth;
+
+    #[test]
+    fn upgraded_cluster_counts_only_new_errors() {
+        let state = crate::State::new();
+        let context = GpuContext::for_node(&state, berth_types::NodeId(1));
+        let mut monitor = HealthMonitor::default();
+        for (count, findings) in [(40, 0), (40, 0), (41, 1)] {
+            let digest = GpuDigest {
+                ecc_uncorrected: Some(count),
+                ..GpuDigest::default()
+            };
+            assert_eq!(monitor.observe(&[digest], &context).len(), findings);
+        }
+    }
 
     #[test]
     fn uncorrected_errors_count_once() {

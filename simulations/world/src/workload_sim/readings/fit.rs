@@ -266,6 +266,7 @@ impl AgeingNode {
                 record: Some(&self.record),
                 gpus: &self.gpus,
                 jobs: used.collect(),
+                forgives_old_errors: false,
             };
             trends.observe(&readings.digests, &context);
             for (gpu, fails_ms) in (0..).zip(&self.fails_ms) {
