@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, CloseCause, Directive, Tombstone};
-use berth_state::Node;
 use berth_state::codec::{self, RecordLayout};
 use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
+use berth_state::{Node, State};
 use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5};
 use berth_types::{
     CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
@@ -131,7 +131,8 @@ pub(crate) struct SessionHello {
 }
 
 /// Strips the fields that the cluster version lacks, since older masters would accept placements that this one refuses.
-fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec> {
+fn supported_spec(mut spec: Arc<NodeSpec>, state: &State) -> Arc<NodeSpec> {
+    let cluster_version = state.cluster_version;
     // Only the log says how a node is rented.
     if spec.cloud.is_some() || spec.admission.spot {
         Arc::make_mut(&mut spec).set_cloud(None);
@@ -150,10 +151,12 @@ fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec
         abilities.s3_datasets = false;
         abilities.builds = false;
     }
-    if cluster_version < RELEASE_0_5 && (spec.hides_gpus || spec.admission.exclusive_gpus) {
-        let spec = Arc::make_mut(&mut spec);
-        spec.hides_gpus = false;
-        spec.admission.exclusive_gpus = false;
+    if cluster_version < RELEASE_0_5 && spec.hides_gpus {
+        Arc::make_mut(&mut spec).hides_gpus = false;
+    }
+    // An older site may run fractions there, through an MPS daemon that the agent does not see.
+    if state.initial_version < RELEASE_0_5 && spec.admission.exclusive_gpus {
+        Arc::make_mut(&mut spec).admission.exclusive_gpus = false;
     }
     if cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
         Arc::make_mut(&mut spec).counted = ResourceCounts::default();
@@ -309,7 +312,7 @@ impl Leader<'_> {
         }
         let registered = session.node.and_then(|node| self.state.nodes.get(&node));
         let logs_full_spec = codec::layout(self.state.cluster_version) == RecordLayout::Growing;
-        let mut spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
+        let mut spec = supported_spec(Arc::clone(&session.spec), self.state);
         PoolManager::complete_spec(self.state, &mut spec);
         if let Some(site) = &self.config.site_store
             && spec.admission.capabilities.object_store
