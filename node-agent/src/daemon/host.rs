@@ -142,7 +142,7 @@ impl Agent {
         {
             checker.request(CheckRequest {
                 id: check,
-                is_idle: gpus.is_idle(),
+                awaits_reset: gpus.awaits_reset(),
                 listed: gpus.driver.as_ref().map(|driver| driver.gpus),
             });
         }

@@ -12,8 +12,8 @@ use crate::gpu::supervisor::{ProbeHandle, ProbeSettings, kill_and_reap, read_mes
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CheckRequest {
     pub(crate) id: u64,
-    /// Whether the GPUs can be opened without disturbing a job or a reset.
-    pub(crate) is_idle: bool,
+    /// Some GPU must stay closed for a reset or a MIG change.
+    pub(crate) awaits_reset: bool,
     /// The number of GPUs that the long-lived probe has found.
     pub(crate) listed: Option<u16>,
 }
@@ -47,9 +47,9 @@ impl DriverChecker {
                 let mut command = settings.command();
                 // No GPU has this index, so NVML does not open a GPU that is awaiting a reset.
                 command.arg(format!("--only={}", u16::MAX));
-                // CUDA opens them all, so a periodic check of a busy node leaves it out unless it has failed.
+                // CUDA opens them all, which blocks resets and driver upgrades. So only a fault makes it periodic.
                 let tests_cuda =
-                    request.id > last_id || request.is_idle || verdict.cuda_fault.is_some();
+                    (request.id > last_id && !request.awaits_reset) || verdict.cuda_fault.is_some();
                 last_id = request.id;
                 if tests_cuda {
                     add_cuda_test(command.as_std_mut());

@@ -174,14 +174,8 @@ impl GpuInventory {
         self.probes_started == 1 && self.probe_pid.is_some()
     }
 
-    /// Whether no GPU computes, hangs or awaits a reset.
-    pub(crate) fn is_idle(&self) -> bool {
-        let readings = self.slots.iter().filter_map(|gpu| gpu.reading.as_ref());
-        let mut processes = readings.flat_map(|reading| reading.processes.iter().flatten());
-        let hangs = |gpu: &GpuSlot| gpu.condition == GpuCondition::Unresponsive;
-        self.released.is_empty()
-            && !self.slots.iter().any(hangs)
-            && processes.all(|process| process.graphics_only)
+    pub(crate) fn awaits_reset(&self) -> bool {
+        !self.released.is_empty()
     }
 
     /// Whether every GPU that the driver lists is accounted for.
