@@ -5,9 +5,10 @@ use std::sync::Arc;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::codec::{RecordLayout, decode_entry, decode_state, encode_entry, encode_state};
 use berth_state::{Command, State};
+use berth_types::builds::{BuildFailure, BuildResult, BuildUpdate};
 use berth_types::{
-    AgentCapabilities, ContainerImage, InputUpdate, JobEnvironment, JobId, NodeAdmission,
-    SecretChange, SecretValue,
+    AgentCapabilities, ContainerImage, EnvironmentId, InputUpdate, JobEnvironment, JobId,
+    NodeAdmission, NodeId, SecretChange, SecretValue,
 };
 
 use crate::make;
@@ -18,11 +19,39 @@ const VERSION: u32 = 7;
 const MAX_SECRETS_PER_USER: usize = 100;
 
 /// Named samples for the golden encoding tests.
-pub(crate) fn commands() -> [(&'static str, Command); 3] {
+pub(crate) fn commands() -> [(&'static str, Command); 7] {
+    let build = |update| Command::RecordSupply(InputUpdate::Build(update));
+    let node = NodeId(2);
+    let environment = EnvironmentId(7);
+    let result = BuildResult {
+        environment,
+        resolution: "pip a==1".into(),
+        failure: Some(BuildFailure {
+            reason: "no uv".into(),
+            node_fault: true,
+        }),
+    };
+    let job = JobId(1);
     [
         ("ChangeSecret", change_secret("KEY", Some(2), Some(1))),
         ("RecordSupply.Imported", image_imported(Ok("/image"))),
         ("RecordSupply.Datasets", report_datasets()),
+        (
+            "RecordSupply.Build.Start",
+            build(BuildUpdate::Start { node, job }),
+        ),
+        (
+            "RecordSupply.Build.Ended",
+            build(BuildUpdate::Ended { node, result }),
+        ),
+        (
+            "RecordSupply.Build.Evicted",
+            build(BuildUpdate::Evicted { node, environment }),
+        ),
+        (
+            "RecordSupply.Build.Reset",
+            build(BuildUpdate::Reset { node, environment }),
+        ),
     ]
 }
 
