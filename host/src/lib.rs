@@ -10,6 +10,7 @@ pub mod limits;
 mod output;
 mod peer;
 mod pid;
+pub mod pidfd;
 pub mod process_tree;
 pub mod service;
 pub mod subprocess;

@@ -6,15 +6,16 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use berth_host::pidfd::signal_if;
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal};
 
 use super::layout::DaemonPaths;
 use crate::failure::CliError;
 
 /// How long a process may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Identifies a process, even if its pid is later reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +107,16 @@ impl ProcessId {
         read_stat(self.pid).is_some_and(|s| s.start_ticks == self.start_ticks && s.state != 'Z')
     }
 
+    /// The main thread is a zombie already while the others still hold the process's locks and ports.
+    fn has_exited(self) -> bool {
+        let Some(stat) = read_stat(self.pid) else {
+            return true;
+        };
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
+        stat.start_ticks != self.start_ticks
+            || (stat.state == 'Z' && threads.map_or(0, Iterator::count) <= 1)
+    }
+
     /// Returns the CPU time used so far.
     pub(crate) fn cpu(self) -> Option<CpuTicks> {
         let stat = read_stat(self.pid)?;
@@ -125,38 +136,24 @@ impl ProcessId {
 
     /// Sends SIGTERM, and SIGKILL after `grace`. Returns true if the process was running.
     pub(crate) fn terminate(self, grace: Duration) -> Result<bool, CliError> {
-        let to_error = |action: &str, e: Errno| {
-            CliError::local(format!("cannot {action} process {}: {e}", self.pid), "")
-        };
-        let Some(pid) = Pid::from_raw(self.pid) else {
+        let Some(pid) = Pid::from_raw(self.pid).filter(|_| self.is_alive()) else {
             return Ok(false);
         };
-        let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(pidfd) => pidfd,
-            Err(Errno::SRCH) => return Ok(false),
-            Err(e) => return Err(to_error("find", e)),
-        };
-        // The pidfd pins whichever process has the pid now, so check its identity after opening.
-        if !self.is_alive() {
-            return Ok(false);
-        }
-
         for (signal, wait) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
-            match pidfd_send_signal(&pidfd, signal) {
+            match signal_if(pid, signal, || !self.has_exited()) {
                 Ok(()) => {}
                 Err(Errno::SRCH) => return Ok(true),
-                Err(e) => return Err(to_error("end", e)),
-            }
-            // A pidfd becomes readable when its process exits.
-            let deadline = Instant::now() + wait;
-            while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
-                let timeout = Timespec::try_from(remaining).ok();
-                let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
-                match poll(&mut fds, timeout.as_ref()) {
-                    Ok(0) | Err(Errno::INTR) => {}
-                    Ok(_) => return Ok(true),
-                    Err(e) => return Err(to_error("wait for", e)),
+                Err(error) => {
+                    let message = format!("cannot end process {}: {error}", self.pid);
+                    return Err(CliError::local(message, ""));
                 }
+            }
+            let deadline = Instant::now() + wait;
+            while Instant::now() < deadline {
+                if self.has_exited() {
+                    return Ok(true);
+                }
+                std::thread::sleep(EXIT_POLL_INTERVAL);
             }
         }
         Err(CliError::local(

@@ -1,7 +1,7 @@
 //! Reads process information from `/proc`, and uses it to kill a process without risking a reused PID.
 
 pub(crate) use berth_host::process_tree::{children, stat_after_name};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal};
 
 /// A process's parent PID, and its start time in clock ticks since boot.
 pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
@@ -18,12 +18,8 @@ pub(crate) fn kill_if_same_process(pid: u32, start: u64) -> bool {
     let Some(raw_pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
         return false;
     };
-    let Ok(process) = pidfd_open(raw_pid, PidfdFlags::empty()) else {
-        return false;
-    };
-    // Compare only after opening the pidfd, which rules out PID reuse.
-    let same = parent_and_start(pid).is_some_and(|(_, started)| started == start);
-    same && pidfd_send_signal(process, Signal::KILL).is_ok()
+    let is_same = || parent_and_start(pid).is_some_and(|(_, started)| started == start);
+    berth_host::pidfd::signal_if(raw_pid, Signal::KILL, is_same).is_ok()
 }
 
 /// A value from `/proc/PID/status`. That file includes the process's name, which need not be UTF-8.

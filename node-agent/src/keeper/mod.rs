@@ -2,7 +2,7 @@
 //!
 //! It owns the task processes, creates their log files, and durably records each exit. It knows nothing of masters,
 //! jobs, the purpose of leases, or anything else that would need frequent upgrades. A single thread runs one `epoll`
-//! over the agent's connection and a pidfd per task.
+//! over the agent's connection and a pidfd per task. Where the kernel has no pidfds, a thread waits for each task.
 //!
 //! Invariants:
 //! - An exit is announced only once its record is durable. Simultaneous exits share one flush.

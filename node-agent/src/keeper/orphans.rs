@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 
 use berth_types::{Epoch, JobId, Rank, TaskKey};
 use rustix::io::Errno;
-use rustix::process::{
-    Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open, pidfd_send_signal,
-};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::gpu::procfs::{real_uid, stat_after_name};
 use crate::keeper::journal::JournalledTask;
@@ -90,12 +88,7 @@ pub(crate) fn kill_leftovers(tasks_dir: &Path, ended: &BTreeSet<TaskKey>) -> BTr
             continue;
         };
         found.insert(key);
-        // Check again after opening the pidfd, in case the PID was reused.
-        if let Ok(process) = pidfd_open(pid, PidfdFlags::empty())
-            && ended_task(pid).is_some()
-        {
-            let _ = pidfd_send_signal(process, Signal::KILL);
-        }
+        let _ = berth_host::pidfd::signal_if(pid, Signal::KILL, || ended_task(pid).is_some());
     }
     found
 }

@@ -13,7 +13,7 @@ use berth_types::TaskKey;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fs::{FlockOperation, flock};
-use rustix::process::{PidfdFlags, Resource, Rlimit, getrlimit, pidfd_open, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 
 use crate::clock::{boot_ms, wall_ms};
@@ -327,13 +327,13 @@ impl Keeper {
         }
     }
 
-    /// Watches a child for its exit. Returns the epoll token and the pidfd.
+    /// Watches a child for its exit. Returns the epoll token and the pidfd, or what stands in for it.
     pub(crate) fn watch_process(
         &mut self,
         pid: u32,
         source: PollSource,
-    ) -> rustix::io::Result<(u64, OwnedFd)> {
-        let pidfd = pidfd_open(to_pid(pid), PidfdFlags::empty())?;
+    ) -> std::io::Result<(u64, OwnedFd)> {
+        let pidfd = berth_host::pidfd::watch_child(to_pid(pid))?;
         Ok((self.watch(&pidfd, source)?, pidfd))
     }
 
