@@ -321,21 +321,29 @@ fn kill_all(dir: &Path) {
             .filter_map(|line| Pid::from_raw(line.parse().ok()?))
             .collect();
         if pids.is_empty() {
-            return;
+            break;
         }
         for pid in pids {
             // The process may have exited meanwhile.
             let _ = kill_process(pid, Signal::KILL);
         }
     }
+    for child in child_cgroups(dir) {
+        kill_all(&child);
+    }
+}
+
+fn child_cgroups(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|entry| entry.path())
 }
 
 /// Removes a cgroup along with any child cgroups that the task created. Returns whether it is gone.
 fn remove_recursive(dir: &Path) -> bool {
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_recursive(&entry.path());
-        }
+    for child in child_cgroups(dir) {
+        remove_recursive(&child);
     }
     match std::fs::remove_dir(dir) {
         Ok(()) => true,
