@@ -24,6 +24,8 @@ pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
     // With this variable, the loader lists the libraries instead of running the program.
     let mut ldd = Command::new(program);
     ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1");
+    // Before 2.34, glibc loads these to look up accounts and hosts, and cannot use the image's.
+    ldd.env("LD_PRELOAD", "libnss_files.so.2 libnss_dns.so.2");
     let listing = Subprocess::CAPTURE.run_blocking(ldd);
     let listing = listing.map(|output| output.stdout).unwrap_or_default();
     String::from_utf8_lossy(&listing)
