@@ -308,7 +308,7 @@ download-packages: prometheus
 
 download-distributions:
 	@$(NEED); need rpm 'apt-get install rpm'; need ip 'apt-get install iproute2'
-	@$(call ENVIRONMENTS,old-glibc)
+	@$(call ENVIRONMENTS,old-glibc python36 python38)
 
 download-frameworks: download-storage
 download-frameworks download-long:

@@ -22,6 +22,7 @@ const FILES: &[(&str, &str)] = files![
     "berth/agreement.py",
     "berth/auto_requeue.py",
     "berth/journal.py",
+    "berth/old_python.py",
     "berth/ownership.py",
     "berth/resume_filter.py",
     "berth/single_worker.py",

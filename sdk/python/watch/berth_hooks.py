@@ -6,6 +6,8 @@ import sys
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 #: The agent's copy of the package, without its slow `__init__`. The environment's own `berth` may be of an older release.
 PACKAGE = "berth_agent_hooks"
+#: The `python3` of RHEL 8 is 3.6, and that of Ubuntu 20.04 is 3.8. Both must be able to read this file.
+IS_SUPPORTED = sys.version_info >= (3, 9)
 
 
 def _install(name: str) -> None:
@@ -25,9 +27,13 @@ def install() -> None:
     # Batch scripts lack the variable, and behave as under Slurm.
     if "BERTH_SUBMIT_TIME_MS" in os.environ:
         _install("auto_requeue")
+    reports = os.environ.get("BERTH_PROGRESS") == "auto" or os.environ.get("BERTH_GRADIENT_COMPRESSION")
+    if not IS_SUPPORTED:
+        if reports or os.environ.get("BERTH_CHECKPOINT_WATCH"):
+            _install("old_python")
+        return
     if os.environ.get("BERTH_CHECKPOINT_WATCH"):
         _install("write_hooks")
-    reports = os.environ.get("BERTH_PROGRESS") == "auto" or os.environ.get("BERTH_GRADIENT_COMPRESSION")
     if reports or os.environ.get("BERTH_STANDBY"):
         # Behind a package that the environment has itself.
         sys.path.append(ROOT)

@@ -47,6 +47,16 @@ mod namespaces {
     }
 
     #[test]
+    fn hooks_break_no_job_on_old_python() {
+        for name in ["python36", "python38"] {
+            let scratch = tempfile::tempdir().unwrap();
+            let python = repo_root().join(format!(".deps/frameworks/{name}/bin/python3"));
+            let mut command = Command::new(repo_root().join("tests/distributions/old-python"));
+            run_ok(command.arg(python).arg(scratch.path()));
+        }
+    }
+
+    #[test]
     fn rpms_keep_services_configuration_and_data() {
         let scratch = tempfile::tempdir().unwrap();
         run_ok(
