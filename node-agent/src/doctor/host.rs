@@ -33,13 +33,13 @@ pub(super) struct HostRoot<'a>(pub(super) &'a Path);
 
 impl HostRoot<'_> {
     /// Reads a file under this root, even if its path is absolute. An unreadable file counts as empty.
-    fn read(self, file: impl AsRef<Path>) -> String {
+    pub(super) fn read(self, file: impl AsRef<Path>) -> String {
         let file = file.as_ref();
         let file = self.0.join(file.strip_prefix("/").unwrap_or(file));
         std::fs::read_to_string(file).unwrap_or_default()
     }
 
-    fn exists(self, file: &str) -> bool {
+    pub(super) fn exists(self, file: &str) -> bool {
         self.0.join(file).exists()
     }
 
@@ -68,6 +68,7 @@ impl HostRoot<'_> {
             self.check_logind(),
             self.check_containers(runtime),
         ];
+        diagnoses.extend(self.check_hardening());
         let has_driver = self.exists("dev/nvidiactl");
         if has_driver && !self.exists("dev/nvidia-uvm") && !self.exists("usr/bin/nvidia-modprobe") {
             let finding =
@@ -80,10 +81,14 @@ impl HostRoot<'_> {
 
     fn check_cgroups(self) -> Diagnosis {
         let check = "control groups";
-        let fix = "start the kernel with systemd.unified_cgroup_hierarchy=1";
+        let fix = if self.exists("usr/sbin/grubby") {
+            "`grubby --update-kernel=ALL --args=systemd.unified_cgroup_hierarchy=1`, and reboot"
+        } else {
+            "add systemd.unified_cgroup_hierarchy=1 to GRUB_CMDLINE_LINUX in /etc/default/grub, run `update-grub`, and reboot"
+        };
         let Some(mount) = hierarchy::parse_mountinfo(&self.read("proc/self/mountinfo")) else {
             let finding =
-                "cgroup v2 is not available: tasks get no limits, and see the GPUs of other jobs";
+                "cgroup v2 is not available: tasks get no limits on CPUs, memory or processes";
             return Diagnosis::new(check, Failed, finding, fix);
         };
         let available = self.read(mount.point.join("cgroup.controllers"));
@@ -122,7 +127,11 @@ impl HostRoot<'_> {
         if !self.exists("run/systemd/system") || !self.exists("run/systemd/seats") {
             return Diagnosis::ok(check, "it does not run");
         }
-        let remove_ipc = self.logind_setting("RemoveIPC");
+        let mut remove_ipc = self.logind_setting("RemoveIPC");
+        // Red Hat builds logind with another default, which its file shows in a comment.
+        if remove_ipc.is_none() && self.exists("etc/redhat-release") {
+            remove_ipc = self.logind_setting("#RemoveIPC");
+        }
         if matches!(remove_ipc.as_deref(), Some("no" | "false" | "off" | "0")) {
             return Diagnosis::ok(check, "it leaves shared memory alone");
         }
@@ -330,6 +339,41 @@ mod tests {
                 "{expected}: {problems:?}"
             );
         }
+    }
+
+    #[test]
+    fn hardening_is_a_warning() {
+        let mounts = "a / xfs rw 0 0\nb /var xfs rw,noexec 0 0\n";
+        let apptainer = Some(RuntimeKind::Apptainer);
+        for (file, text, expected) in [
+            (
+                "run/systemd/units/invocation:firewalld.service",
+                "",
+                "firewalld",
+            ),
+            (
+                "run/systemd/units/invocation:fapolicyd.service",
+                "",
+                "fapolicyd",
+            ),
+            ("etc/ufw/ufw.conf", "ENABLED=yes\n", "ufw"),
+            ("proc/self/mounts", mounts, "batch scripts"),
+            (
+                "proc/self/mounts",
+                "a /tmp tmpfs noexec 0 0",
+                "torch.compile",
+            ),
+        ] {
+            let problems = diagnose_with(file, Some(text), apptainer);
+            assert_eq!(problems.len(), 1, "{expected}");
+            assert_eq!(problems[0].verdict, Warning);
+            assert!(problems[0].finding.contains(expected), "{problems:?}");
+        }
+        let mounts = format!("{mounts}c /var/lib xfs rw 0 0\n");
+        assert_eq!(
+            diagnose_with("proc/self/mounts", Some(&mounts), apptainer),
+            []
+        );
     }
 
     #[test]

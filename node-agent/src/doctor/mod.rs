@@ -1,6 +1,7 @@
 //! `berth-agent doctor`: checks whether this machine can serve as a node. Changes nothing, and needs no privileges.
 
 mod driver;
+mod hardening;
 mod host;
 
 use std::io::{self, Write};
@@ -11,6 +12,7 @@ use berth_api::diagnosis::{Diagnosis, DiagnosisStatus};
 use berth_host::subprocess::Subprocess;
 
 use crate::launch::container::{ContainerRuntime, RuntimeKind};
+use crate::launch::program;
 
 /// Prints one JSON line per check or, with `only_gpus`, one line about the GPUs visible to this process.
 /// `offered` is the number of GPUs that the masters have on record for this node.
@@ -44,6 +46,7 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
     }
     diagnoses.extend(host_checks);
     diagnoses.push(host::check_clock(host::is_synchronised()));
+    diagnoses.extend(diagnose_python(&std::env::var("PATH").unwrap_or_default()));
 
     for diagnosis in &diagnoses {
         writeln!(out, "{}", serde_json::to_string(diagnosis)?)?;
@@ -79,9 +82,42 @@ fn diagnose_runtime(runtime: &ContainerRuntime) -> Option<Diagnosis> {
     ))
 }
 
+/// The checkpoint supervisor starts under `python3`, and looks for a newer version by these names.
+fn diagnose_python(search_path: &str) -> Option<Diagnosis> {
+    let has = |name: &str| program::find(name, search_path, Path::new("/")).is_ok();
+    let missing = if !has("python3") {
+        "python3"
+    } else if (9..30).any(|minor| has(&format!("python3.{minor}"))) {
+        return None;
+    } else {
+        "python3.9 or newer"
+    };
+    let finding =
+        format!("PATH has no {missing}, so jobs with `checkpoint.watch` must bring their own");
+    let fix = format!("install {missing}");
+    Some(Diagnosis::new(
+        "python",
+        DiagnosisStatus::Warning,
+        finding,
+        fix,
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_or_old_python_is_a_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        let fix_after = |name: &str| {
+            std::os::unix::fs::symlink("/bin/true", dir.path().join(name)).unwrap();
+            diagnose_python(dir.path().to_str().unwrap()).map(|diagnosis| diagnosis.fix)
+        };
+        assert_eq!(fix_after("python3.6").unwrap(), "install python3");
+        assert_eq!(fix_after("python3").unwrap(), "install python3.9 or newer");
+        assert_eq!(fix_after("python3.11"), None);
+    }
 
     #[test]
     fn broken_runtime_is_a_fault() {
