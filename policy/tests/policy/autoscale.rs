@@ -6,8 +6,12 @@ use std::sync::Arc;
 use berth_planner::estimate::JobEstimate;
 use berth_planner::policy::{ClusterSnapshot, NodePool, POOL_LABEL, Policy};
 use berth_planner::{Plan, PlanLimits, decide};
-use berth_state::State;
-use berth_types::NodeSpec;
+use berth_state::operations::OperationStep;
+use berth_state::pools::PoolUpdate;
+use berth_state::{Command, State};
+use berth_types::pods::{JobPods, PodRef};
+use berth_types::pool::{InstancePhase, PoolInstance};
+use berth_types::{JobSpec, NodeDrain, NodeId, NodeSpec};
 
 use crate::lab::{self, TestCluster};
 
@@ -168,10 +172,28 @@ fn fixed_pool_loses_extra_nodes_only_under_a_policy_named_autoscale() {
     }
 }
 
+fn pod_job(selector: u64) -> JobSpec {
+    let pod = PodRef {
+        name: "p".into(),
+        uid: format!("u{selector}"),
+        selector,
+        ..PodRef::default()
+    };
+    let pods = JobPods {
+        cluster: "c".into(),
+        namespace: "default".into(),
+        members: vec![pod],
+        ..JobPods::default()
+    };
+    let mut spec = pods.into_job();
+    spec.name = "p".into();
+    spec.groups = lab::job(1, 0).groups;
+    spec.groups[0].resources.millicpu = 1_000;
+    spec
+}
+
 #[test]
 fn pod_starts_an_empty_pool_but_grows_none_whose_nodes_refuse_it() {
-    use berth_types::pods::{JobPods, PodRef};
-
     for nodes in [0, 1] {
         let mut fixture = AutoscaleFixture::new(0);
         fixture.cluster = TestCluster::new();
@@ -179,25 +201,74 @@ fn pod_starts_an_empty_pool_but_grows_none_whose_nodes_refuse_it() {
         if nodes == 1 {
             fixture.cluster.add_node(node("p-0"));
         }
-        let pod = PodRef {
-            name: "p".into(),
-            uid: "u".into(),
-            selector: 7,
-            ..PodRef::default()
-        };
-        let pods = JobPods {
-            cluster: "c".into(),
-            namespace: "default".into(),
-            members: vec![pod],
-            ..JobPods::default()
-        };
-        let mut spec = pods.into_job();
-        spec.name = "p".into();
-        spec.groups = lab::job(1, 0).groups;
-        spec.groups[0].resources.millicpu = 1_000;
-        fixture.cluster.submit(spec).expect("the job is valid");
+        fixture
+            .cluster
+            .submit(pod_job(7))
+            .expect("the job is valid");
         let plan = fixture.plan_at(fixture.cluster.now_ms / 1_000 + 100);
         assert!(plan.bundles.is_empty());
         assert_eq!(pool_size(&plan), Some(1), "from {nodes} nodes");
     }
+}
+
+impl AutoscaleFixture {
+    /// A pod still waits after the pool's only node was drained for `reason`, and terminated.
+    fn after_unused_node(reason: &str) -> Self {
+        let mut fixture = Self::new(0);
+        fixture.cluster = TestCluster::new();
+        let cluster = &mut fixture.cluster;
+        cluster.pools.push(pool(0));
+        cluster.submit(pod_job(7)).expect("the job is valid");
+        cluster.add_node(node("p-0"));
+        let drain = NodeDrain {
+            reason: reason.into(),
+            evict: false,
+        };
+        cluster.commit_ok(Command::SetDrain {
+            node: NodeId(1),
+            drain: Some(drain),
+        });
+        let instance = PoolInstance {
+            pool: "p".into(),
+            phase: InstancePhase::Terminating,
+            registered_ms: Some(cluster.now_ms),
+            ..PoolInstance::default()
+        };
+        let step = OperationStep::SetInstance("p-0".into(), Some(Box::new(instance)));
+        cluster.commit_ok(Command::RecordOperation(step));
+        fixture.update_pool(PoolUpdate::EndInstance {
+            node: "p-0".into(),
+            launch_key: String::new(),
+            reason: "terminated".into(),
+        });
+        fixture
+    }
+
+    fn update_pool(&mut self, update: PoolUpdate) {
+        let step = OperationStep::UpdatePool("p".into(), update);
+        self.cluster.commit_ok(Command::RecordOperation(step));
+    }
+
+    fn size_at_next_scan(&mut self) -> u32 {
+        self.cluster.now_ms += 100_000;
+        pool_size(&self.plan_at(self.cluster.now_ms / 1_000)).unwrap_or(0)
+    }
+}
+
+#[test]
+fn refused_pod_rents_no_second_node_until_the_pool_is_resumed() {
+    let mut fixture = AutoscaleFixture::after_unused_node(NodeDrain::SCALE_DOWN);
+    assert_eq!(fixture.size_at_next_scan(), 0);
+    fixture.update_pool(PoolUpdate::Resume { user: "ada".into() });
+    assert_eq!(fixture.size_at_next_scan(), 1);
+
+    let mut fixture = AutoscaleFixture::after_unused_node(NodeDrain::SCALE_DOWN);
+    fixture
+        .cluster
+        .submit(pod_job(8))
+        .expect("the job is valid");
+    assert_eq!(fixture.size_at_next_scan(), 1, "another selector");
+
+    let mut fixture = AutoscaleFixture::after_unused_node("a broken disk");
+    assert_eq!(fixture.size_at_next_scan(), 1, "the node did not last");
 }

@@ -11,7 +11,7 @@ use berth_types::pool::{
     InstancePhase, OfferingId, PoolInstance, PoolPause, PoolSpec, ProviderCatalogue, ProviderError,
     ProviderFailure,
 };
-use berth_types::{DrainCause, NodeSpec};
+use berth_types::{DrainCause, JobId, JobSpec, NodeSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::{Node, State};
@@ -44,6 +44,10 @@ pub struct PoolStatus {
     /// Tells the launches of two copies of one backup apart; 0 until a leader has drawn it after a restore.
     #[serde(default)]
     pub restore_id: u32,
+    /// The pod selectors that a node did not match in all its life, each with a job that waited meanwhile. An entry
+    /// counts while that job is pending.
+    #[serde(default)]
+    pub refused_selectors: BTreeMap<u64, JobId>,
 }
 
 /// A change to a pool. One that no longer applies has no effect. Stored in the log, so variants are append-only.
@@ -143,6 +147,7 @@ impl PoolStatus {
         }
         self.spec = Arc::new(spec.clone());
         self.observed.clear();
+        self.refused_selectors.clear();
         self.failed_launches.clear();
         self.pause.take_if(|pause| pause.user.is_none());
     }
@@ -161,6 +166,20 @@ impl State {
 
     pub fn pool(&self, name: &str) -> Option<&PoolStatus> {
         self.operations.pools.get(name)
+    }
+
+    /// True if the pool has already rented a node in vain for pods with this selector.
+    pub fn pool_refuses_selector(&self, pool: &str, selector: u64) -> bool {
+        self.pool(pool)
+            .and_then(|status| status.refused_selectors.get(&selector))
+            .and_then(|job| self.job(*job))
+            .is_some_and(|job| job.is_pending())
+    }
+
+    /// True if the pool refuses all pods of a job.
+    pub fn pool_refuses_job(&self, pool: &str, spec: &JobSpec) -> bool {
+        let mut groups = spec.groups.iter();
+        groups.all(|group| self.pool_refuses_selector(pool, group.needs.pod_selector))
     }
 
     /// The pools of the site file.

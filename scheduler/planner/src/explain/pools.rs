@@ -77,7 +77,7 @@ impl SchedulingRound<'_> {
         if let Some(filter) = self.deadlines.filters.get(&job.id) {
             offerings.retain(|offering| filter.accepts(&offering.template));
         }
-        if offerings.is_empty() {
+        if offerings.is_empty() || self.view.state.pool_refuses_job(&pool.name, spec) {
             return None;
         }
         if offerings.iter().any(|offering| offering.booting > 0) {

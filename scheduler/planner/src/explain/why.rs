@@ -428,7 +428,9 @@ impl<'a> PendingJobExplainer<'a> {
         if self.fits_on(schedulable, CapacityMode::Empty) {
             return None;
         }
-        if let Some(pool) = self.state.pool_for(&self.job.spec) {
+        if let Some(pool) = self.state.pool_for(&self.job.spec)
+            && !self.state.pool_refuses_job(pool, &self.job.spec)
+        {
             return WaitDiagnosis::for_pool(&PoolWait::Launch.reason(pool));
         }
         let needs = format!("needs {}", reason::describe_request(&self.job.spec.groups));

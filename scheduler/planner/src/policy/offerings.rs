@@ -210,7 +210,7 @@ impl NodePool {
 }
 
 /// The pod selectors that a new node is taken to match. Only the bridge can evaluate them, so the pool's present nodes
-/// decide, and without any, all pending pods match.
+/// decide, and without any, all pending pods match that its earlier nodes have not refused.
 fn assumed_selectors(state: &State, template: &NodeSpec) -> Vec<u64> {
     if state.pods.is_empty() {
         return Vec::new();
@@ -225,6 +225,9 @@ fn assumed_selectors(state: &State, template: &NodeSpec) -> Vec<u64> {
         for request in state.request_groups.keys() {
             let groups = request.spec().groups.iter();
             selectors.extend(groups.map(|group| group.needs.pod_selector));
+        }
+        if let Some(pool) = pool {
+            selectors.retain(|selector| !state.pool_refuses_selector(pool, *selector));
         }
     }
     for node in present {

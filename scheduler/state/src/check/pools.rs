@@ -1,5 +1,6 @@
 //! Checks that each pool has a bounded status, and is charged for exactly its granted instances.
 
+use berth_types::pods::MAX_SELECTORS;
 use berth_types::pool::MAX_POOL_ITEMS;
 
 use super::ViolationReport;
@@ -22,6 +23,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     }
     for (name, status) in &state.operations.pools {
         let is_bounded = status.observed.len() <= MAX_POOL_ITEMS
+            && status.refused_selectors.len() <= MAX_SELECTORS
             && status.failed_launches.len() <= MAX_FAILED_LAUNCHES;
         report.expect(is_bounded, "POOL_STATUS", || {
             format!("the status of pool {name} is too large")

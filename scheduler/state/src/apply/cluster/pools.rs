@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::pods::MAX_SELECTORS;
 use berth_types::pool::{
     InstancePhase, MAX_POOL_ITEMS, MAX_PRICE_MICROS, OfferingId, PoolInstance, PoolPause, PoolSpec,
     ProviderCatalogue, ProviderError, ProviderFailure,
 };
 use berth_types::units::pluralise;
-use berth_types::{NodeSpec, SiteConfig, ValidationError};
+use berth_types::{DrainCause, NodeSpec, SiteConfig, ValidationError};
 
 use crate::State;
 use crate::apply::transition::{Transition, truncate_reason};
@@ -133,6 +134,62 @@ impl Transition<'_> {
         self.state.charge_instance(name);
         if begins_termination {
             self.record_termination(name);
+            self.record_refused_pods(name);
+        }
+    }
+
+    /// Remembers the pods that a node has refused, if its pool gives it back sound and unused.
+    fn record_refused_pods(&mut self, name: &str) {
+        let state = &*self.state;
+        let instance = state.operations.instances.get(name);
+        let (Some(instance), Some(node)) = (instance, state.node_named(name)) else {
+            return;
+        };
+        let (Some(status), Some(registered_ms)) =
+            (state.pool(&instance.pool), instance.registered_ms)
+        else {
+            return;
+        };
+        let drain = node.drain.as_ref();
+        if drain.is_none_or(|drain| drain.cause() != DrainCause::ScaleDown)
+            || node.lost
+            || instance.has_worked
+            || instance.revision != status.revision
+            || status.failed_launches.contains(&instance.launch_key)
+        {
+            return;
+        }
+
+        let mut refused = BTreeMap::new();
+        for job in state.pods.values().filter_map(|job| state.job(*job)) {
+            // The bridge may not have checked a later pod against this node.
+            if !job.is_pending() || job.submitted_ms > registered_ms {
+                continue;
+            }
+            for group in &job.spec.groups {
+                let selector = group.needs.pod_selector;
+                let is_matched = node
+                    .spec
+                    .admission
+                    .pod_selectors
+                    .binary_search(&selector)
+                    .is_ok();
+                if selector != 0 && !is_matched && refused.len() < MAX_SELECTORS {
+                    refused.insert(selector, job.id);
+                }
+            }
+        }
+        let pool = instance.pool.clone();
+        if refused != status.refused_selectors
+            && let Some(job) = refused.values().next()
+        {
+            let text = format!(
+                "rents no more nodes for pods that {name} did not match, such as those of job {job}; `berth pool resume {pool}` tries again"
+            );
+            self.pool_event("pool.warning", &pool, &text);
+        }
+        if let Some(status) = self.pool_mut(&pool) {
+            status.refused_selectors = refused;
         }
     }
 
@@ -287,6 +344,7 @@ impl Transition<'_> {
         status.failed_launches.clear();
         // The operator may have repaired the image, which the configuration does not show.
         status.observed.clear();
+        status.refused_selectors.clear();
         if status.pause.take().is_some() {
             self.pool_event("pool.resumed", pool, &format!("is resumed by {user}"));
         }
