@@ -1,5 +1,5 @@
 //! Lists every option of Slurm's commands as supported, ignored or rejected, in the syntax that [`OptionTable`]
-//! describes, and the environment variables that set options. docs/jobs/slurm.md lists the ignored options.
+//! describes, and the environment variables that set options. docs/reference/slurm.md lists the ignored options.
 
 use crate::options::OptionTable;
 

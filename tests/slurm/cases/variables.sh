@@ -1,4 +1,4 @@
-# What scripts and tasks are told. docs/jobs/slurm.md has the variables that are left out here.
+# What scripts and tasks are told. docs/reference/slurm.md has the variables that are left out here.
 cat > told <<'X'
 #!/bin/bash
 /usr/bin/env | /usr/bin/grep -E '^(SLURM|RANK|MASTER_|WORLD_SIZE|LOCAL_RANK|OMP_|CUDA_VISIBLE_DEVICES=.)' | /usr/bin/sort | /usr/bin/grep -Ev \
