@@ -59,7 +59,7 @@ pub static CHECKPOINT: &[KeySpec] = &[
         "resume",
         ValueKind::Command,
         "none",
-        "The arguments that [`{resume}`](../jobs/checkpoints.md#programs-that-need-an-option-to-resume) in the command expands to if there is a checkpoint, such as `--resume {path}`",
+        "The arguments that [`{resume}`](../jobs/checkpoints.md#pass-a-resume-flag) in the command expands to if there is a checkpoint, such as `--resume {path}`",
     ),
 ];
 
