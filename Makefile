@@ -24,6 +24,7 @@ export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 .PHONY: train test-distributions test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
+.PHONY: api-reference api-check api-breaking
 .PHONY: prerequisites nextest venv libtorch prometheus
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
@@ -60,7 +61,7 @@ train: libtorch ## train the placement agent by PPO on generated workloads, and 
 FAST := fast-tests
 
 check: prerequisites ## for the edit loop: format, lints and the fast tests
-	@$(PHASES) 'make check' lint rust-lint $(FAST)
+	@$(PHASES) 'make check' lint api-check rust-lint $(FAST)
 
 test: prerequisites ## test the pure cores, and each feature briefly on real processes; needs only Rust, a C compiler and Python
 	@$(PHASES) 'make test' build python-tests doc-tests rust-tests
@@ -89,7 +90,7 @@ test-release: ## test packages, accounts, frameworks, Kubernetes, storage, EC2, 
 	@$(MAKE) test-suites SUITES="$(RELEASE_SUITES)"
 
 test-all: ## every check and test; takes hours, and needs root
-	@$(PHASES) 'make test-all' check licences documentation test test-system test-release test-upgrade test-install test-long \
+	@$(PHASES) 'make test-all' check api-breaking licences documentation test test-system test-release test-upgrade test-install test-long \
 	    test-published test-serving kubernetes
 
 soak: prerequisites ## property tests and the chaos simulation with a new seed; SEED=N repeats a run
@@ -182,12 +183,29 @@ packages: prerequisites ## build packages for glibc 2.28 and later into target/d
 
 lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
-	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build tests/tiers/suites.py tests/tiers/parallel.py
+	@# berth.v1 needs its stubs, so tests/api checks its types.
+	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /berth/v1/ sdk/python/berth deploy/image/build tests/tiers/suites.py tests/tiers/parallel.py
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
 	@$(LINT)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
+
+api-reference: ## write docs/reference/api from the proto files; fails if anything public lacks a description
+	@$(call ENVIRONMENTS,grpc)
+	@.deps/frameworks/grpc/bin/python proto/reference/generate.py
+
+api-check:
+	@$(call ENVIRONMENTS,grpc)
+	@.deps/frameworks/grpc/bin/python proto/reference/generate.py --check
+	@.deps/frameworks/grpc/bin/python -m unittest discover --start-directory proto/reference
+
+api-breaking: ## check with buf that the proto files break no release's API; needs micromamba
+	@$(call ENVIRONMENTS,buf)
+	@for release in $(RELEASES); do \
+	    git archive $$release:proto berth | .deps/frameworks/buf/bin/buf breaking proto --against '-#format=tar' \
+	        || { echo "error: buf breaking fails against release $$release. hint: only add to the API" >&2; exit 1; }; \
+	done
 
 page-lint: $(PAGE) ## lint and type-check the web UI, and check that ui/web/dist is up to date
 	@cd ui/web && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built
@@ -313,7 +331,7 @@ download-distributions:
 download-frameworks: download-storage
 download-frameworks download-long:
 	@$(NEED); need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
-	@$(call ENVIRONMENTS,apptainer training mpi mpich dask slurm)
+	@$(call ENVIRONMENTS,apptainer training mpi mpich dask slurm grpc grpc-clients)
 
 download-kubernetes:
 	@tests/kubernetes/install .deps/kubernetes

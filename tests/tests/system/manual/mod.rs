@@ -165,6 +165,8 @@ mod smoke {
 
     #[test]
     fn heading_links_resolve() {
+        // The API reference has hundreds of links to one long page.
+        let mut anchors_by_page = std::collections::BTreeMap::new();
         let mut dead = Vec::new();
         for page in page::all_pages() {
             for link in page.links.iter().filter(|link| !link.contains("://")) {
@@ -175,7 +177,9 @@ mod smoke {
                     "" => page.path.clone(),
                     file => page.path.with_file_name(file),
                 };
-                let anchors = ManualPage::read(target).anchors;
+                let anchors = anchors_by_page
+                    .entry(target.clone())
+                    .or_insert_with(|| ManualPage::read(target).anchors);
                 if !anchors.iter().any(|anchor| anchor == heading) {
                     dead.push(format!("{}: {link}", page.path.display()));
                 }

@@ -1,0 +1,3 @@
+channels: [conda-forge]
+dependencies:
+  - buf=1.66
