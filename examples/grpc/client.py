@@ -26,7 +26,7 @@ from grpc_tools import protoc
 HERE = Path(__file__).resolve().parent
 REPOSITORY = Path(os.environ.get("BERTH_SOURCES", HERE.parent.parent))
 
-# A program of your own would generate the stubs once, and keep them.
+# A program of your own would generate the stubs once and keep them, or take those of the wheel as torchrun.py does.
 with tempfile.TemporaryDirectory() as stubs:
     files = [str(file) for file in (REPOSITORY / "proto/berth/v1").glob("*.proto")]
     includes = [f"-I{REPOSITORY}/proto", f"-I{Path(protoc.__file__).parent}/_proto"]
@@ -56,9 +56,7 @@ def job(key: str, command: list[str], after: str = "", workers: int = 1, gpus: i
 
 def submit(jobs: jobs_pb2_grpc.JobsStub) -> None:
     train = job("train", ["train.py"], after="prepare", workers=4, gpus=1)
-    # Masters know no framework, so the job brings its launcher. `berth launchers show torchrun` prints the same text.
     train.spec.launcher.name = "torchrun"
-    train.spec.launcher.file = (REPOSITORY / "launchers/torchrun.toml").read_text()
     train.spec.checkpoint.watch.pattern = "out/checkpoint.pt"
     train.spec.checkpoint.copies = 1
     steps = [job("prepare", ["python", "prepare.py"]), train, job("evaluate", ["python", "evaluate.py"], after="train")]

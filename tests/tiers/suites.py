@@ -80,6 +80,7 @@ SUITES = (
             "simulations/rl/",
             "simulations/train/src/environment.rs",
             "simulations/train/src/import.rs",
+            "tests/api/",
             "tests/frameworks/",
             "tests/resizing/",
             "tests/tests/system/frameworks/",

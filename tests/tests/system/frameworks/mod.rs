@@ -1,5 +1,6 @@
 //! Tests with real frameworks. After installing them, each test moves into its own network namespace.
 
+mod api_clients;
 mod detection;
 mod grpc;
 mod gymnasium;
