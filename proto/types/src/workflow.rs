@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_version::RELEASE_0_3;
+use crate::cluster_version::{RELEASE_0_3, RELEASE_0_5};
 use crate::job::validate_name;
 use crate::job_rules::MAX_DEPENDENCIES;
 use crate::validation::ErrorList;
-use crate::{DependencyKind, JobId, JobSpec, ValidationError};
+use crate::{DependencyKind, JobId, JobSpec, RequestId, ValidationError};
 
 /// Maximum number of jobs per workflow; an array counts as one.
 pub const MAX_WORKFLOW_JOBS: usize = 10_000;
@@ -100,11 +100,21 @@ impl WorkflowSpec {
     }
 
     /// The jobs' [`StartRules::workflow`](crate::StartRules::workflow) for a submission with this idempotency key.
-    pub fn id(&self, key: u128) -> String {
+    ///
+    /// Every user sees it, and launchers' secrets derive from the key. So it has only the key's timestamp and a digest,
+    /// unless an older master must compute the same id.
+    pub fn id(&self, key: u128, cluster_version: u32) -> String {
         if self.name.is_empty() {
             String::new()
-        } else {
+        } else if cluster_version < RELEASE_0_5 {
             format!("{}-{key:032x}", self.name)
+        } else {
+            format!(
+                "{}-{:012x}0000{}",
+                self.name,
+                key >> 80,
+                RequestId::from_key(key)
+            )
         }
     }
 

@@ -24,7 +24,7 @@ use crate::{job_scaling, membership, node_admin, notifications, rollout, submiss
 pub(super) fn response_to(state: &State, request: &Request, result: &CommandResult) -> Response {
     match result {
         CommandResult::Submitted { job, duplicate } => {
-            submission::submit_response(request, *job, *duplicate)
+            submission::submit_response(state, request, *job, *duplicate)
         }
         CommandResult::Rejected(Rejection::AlreadyFinished(job))
             if !needs_live_job(request) && !state.is_uncreated_element(*job) =>

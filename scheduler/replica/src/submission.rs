@@ -334,17 +334,30 @@ fn admit_workflow(
 }
 
 /// Builds the response to a submission whose job ids begin at `first`.
-pub(super) fn submit_response(request: &Request, first: JobId, duplicate: bool) -> Response {
+pub(super) fn submit_response(
+    state: &State,
+    request: &Request,
+    first: JobId,
+    duplicate: bool,
+) -> Response {
     let Request::SubmitWorkflow { key, workflow, .. } = request else {
         let job = first;
         return Response::Submitted { job, duplicate };
     };
     match workflow.graph() {
-        Ok(graph) => Response::WorkflowSubmitted(AcceptedWorkflow {
-            workflow: workflow.id(*key),
-            jobs: workflow.ids(&graph, first),
-            duplicate,
-        }),
+        Ok(graph) => {
+            let jobs = workflow.ids(&graph, first);
+            // The first try may have come at another cluster version.
+            let workflow = match jobs.iter().find_map(|id| state.job(*id)) {
+                Some(job) => job.spec.starts.workflow.clone(),
+                None => workflow.id(*key, state.cluster_version),
+            };
+            Response::WorkflowSubmitted(AcceptedWorkflow {
+                workflow,
+                jobs,
+                duplicate,
+            })
+        }
         Err(errors) => Response::Error(ApiError::validation("JOB_INVALID", errors)),
     }
 }

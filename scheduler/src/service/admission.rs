@@ -220,7 +220,7 @@ async fn original_response(
                 }
             }
             Ok(Some(ApiResponse::WorkflowSubmitted(AcceptedWorkflow {
-                workflow: workflow.id(key),
+                workflow: submitted_spec(shared, job).await?.starts.workflow,
                 jobs,
                 duplicate,
             })))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use berth_state::apply::{CommandResult, Rejection, apply};
 use berth_state::command::WorkflowSubmission;
 use berth_state::{Command, Job, State, codec, query};
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::unreleased::TEMPLATES_SINCE;
 use berth_types::{
     ArraySpec, CheckpointWatch, DependencyKind, IndexRanges, JobId, LauncherSpec, NamedDependency,
@@ -229,4 +230,30 @@ fn array_elements_store_parameters_from_version_8() {
         let shown = query::job_view(&state, element, None).parameters;
         assert_eq!(shown, BTreeMap::from([("LR".into(), "0.2".into())]));
     }
+}
+
+#[test]
+fn workflow_id_hides_the_key_once_all_masters_can() {
+    let mut state = state_with_one_job();
+    let submit = |state: &mut State, key: u64| {
+        let id = JobId(state.next_job);
+        commit(
+            state,
+            submit_workflow(key, vec![workflow_job("a", &[])], &[]),
+        );
+        state.jobs[&id].spec.starts.workflow.clone()
+    };
+    let released = submit(&mut state, 1);
+    assert_eq!(released, format!("night-{:032x}", make::key(NOW, 1)));
+
+    commit(
+        &mut state,
+        Command::SetClusterVersion {
+            version: RELEASE_0_5,
+        },
+    );
+    let id = submit(&mut state, 0x1234_5678);
+    assert!(!id.contains("12345678"), "{id}");
+    assert_eq!(id.len(), released.len());
+    assert_ne!(id, submit(&mut state, 2));
 }

@@ -18,7 +18,7 @@ struct TrackedWorkflow {
 
 #[derive(Debug, Default)]
 pub(crate) struct WorkflowChecker {
-    /// By workflow id.
+    /// By workflow name.
     sent: BTreeMap<String, TrackedWorkflow>,
 }
 
@@ -48,7 +48,8 @@ impl WorkflowChecker {
     fn check_counts<'a>(&self, workflow_ids: impl Iterator<Item = &'a str>) -> CheckResult {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for id in workflow_ids {
-            *counts.entry(id).or_default() += 1;
+            let name = id.split('-').next().unwrap_or_default();
+            *counts.entry(name).or_default() += 1;
         }
         for (id, TrackedWorkflow { jobs, is_accepted }) in &self.sent {
             let count = counts.get(id.as_str()).copied().unwrap_or(0);

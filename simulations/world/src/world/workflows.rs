@@ -43,11 +43,13 @@ impl ChaosSim<'_> {
             let key = index.to_string();
             jobs.push(WorkflowJob { key, after, spec });
         }
-        let name = "flow".to_owned();
-        let workflow = Arc::new(WorkflowSpec { name, jobs });
-
         let key = self.draw_key();
-        let id = workflow.id(key);
+        // The checker goes by a unique name, since the rest of an id depends on the cluster version.
+        let id = format!("{key:x}");
+        let workflow = Arc::new(WorkflowSpec {
+            name: id.clone(),
+            jobs,
+        });
         self.checkers.workflows.on_sent(id.clone(), WORKFLOW_JOBS);
         let dies = self.healing.is_none() && self.rng.client.chance(CLIENT_DIES_PER_MILLE);
         let request = Request::SubmitWorkflow {

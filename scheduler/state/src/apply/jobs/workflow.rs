@@ -87,7 +87,7 @@ impl Transition<'_> {
         if is_one_met && spec.starts.one_of {
             spec.starts.after.clear();
         }
-        spec.starts.workflow = workflow.id(submission.key);
+        spec.starts.workflow = workflow.id(submission.key, self.state.cluster_version);
 
         let errors = spec.validate_for_version(self.state.cluster_version);
         if errors.is_empty() {
