@@ -1,11 +1,9 @@
-//! Runs a finished job again: by asking the masters, or by applying their rule here.
+//! Runs a finished job again, by the rule of `Jobs.Requeue`. Applied here, it works with masters of any version.
 
 use std::collections::BTreeMap;
 
 use berth_api::rerun::{self, JobReader, ListedJobs, ReadFuture};
 pub use berth_api::rerun::{REQUEUE_OF, RerunOptions};
-use berth_proto::{rpc, v1};
-use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::{JobFilter, JobId, JobSpec, JobView};
 
 use crate::client::Client;
@@ -20,9 +18,6 @@ const ON_BEHALF_REJECTIONS: [&str; 5] = [
     "CERTIFICATE_REVOKED",
 ];
 
-/// A master may need longer than one try of a call to read the elements of a larger array.
-const MAX_ELEMENTS_PER_CALL: u32 = 10_000;
-
 impl JobReader for Client {
     type Error = Error;
 
@@ -36,42 +31,6 @@ impl JobReader for Client {
             Ok(ListedJobs { jobs, next })
         })
     }
-}
-
-/// Has the masters requeue a finished job. Returns `None` if the caller must use [`rerun_spec`]: for older masters, for
-/// a large array, and for overrides, which may refer to this host's files and variables.
-pub async fn requeue_on_masters(
-    client: &Client,
-    job: &JobView,
-    options: RerunOptions<'_>,
-    resubmitted: &BTreeMap<JobId, JobId>,
-) -> Result<Option<JobId>, Error> {
-    let elements = job.spec.array.as_ref().map_or(0, |array| array.len());
-    if !options.overrides.is_empty()
-        || elements > MAX_ELEMENTS_PER_CALL
-        || client.status().await?.cluster_version < RELEASE_0_5
-    {
-        return Ok(None);
-    }
-    let requeue = async |key: uuid::Uuid| {
-        let request = v1::RequeueJobRequest {
-            key: key.to_string(),
-            job: job.id.0,
-            hold: options.held,
-            fresh: options.fresh,
-            requeued: resubmitted
-                .iter()
-                .map(|(old, new)| (old.0, new.0))
-                .collect(),
-            ..Default::default()
-        };
-        client.unary(rpc::JOBS_REQUEUE, request).await
-    };
-    let response = client
-        .with_new_key(requeue)
-        .await
-        .map_err(refusal_as_invalid)?;
-    Ok(Some(JobId(response.job)))
 }
 
 /// Applies [`rerun::rerun_spec`] in this process.

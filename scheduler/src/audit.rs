@@ -204,8 +204,12 @@ impl Drop for AuditRecord<'_> {
         self.fields["object"] = details.object.take().into();
         self.fields["action"] = details.action.take().into();
         if details.items.is_empty() {
-            self.audit.write(self.fields.take());
+            return self.audit.write(self.fields.take());
         }
+        // A site's filter for submissions must also find those of a batch.
+        let call = self.fields["call"].as_str().unwrap_or_default();
+        let single_call = call.trim_end_matches("Batch").to_owned();
+        self.fields["call"] = single_call.into();
         for item in details.items.drain(..) {
             let mut fields = self.fields.clone();
             fields["object"] = item.object.into();

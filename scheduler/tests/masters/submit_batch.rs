@@ -119,8 +119,7 @@ async fn each_job_of_a_batch_has_the_result_and_audit_line_of_a_single_call() {
         .unwrap();
     let lines: Vec<serde_json::Value> = text.lines().map(|line| line.parse().unwrap()).collect();
     for (batched, alone) in lines.iter().zip(&lines[jobs.len()..]) {
-        assert_eq!(batched["call"], "Jobs/SubmitBatch");
-        for key in ["who", "role", "object", "result", "reason"] {
+        for key in ["call", "who", "role", "object", "result", "reason"] {
             assert_eq!(batched[key], alone[key], "{text}");
         }
     }

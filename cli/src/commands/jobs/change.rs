@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use berth_cli_shared::values::resolve_nodes;
 use berth_client::change;
 use berth_client::lookup::{find, parse_elements, resolve_id};
-use berth_client::rerun::{RerunOptions, requeue_on_masters, rerun_spec, submit_as_owner};
+use berth_client::rerun::{RerunOptions, rerun_spec, submit_as_owner};
 use berth_client::{Client, Error};
 use berth_job::summary::{display_id, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
@@ -125,21 +125,14 @@ async fn resubmit_finished(
     resubmitted: &mut BTreeMap<JobId, JobId>,
 ) -> Result<(JobId, String), CliError> {
     let job = client.job(id).await?;
-    let (new_id, spec) =
-        if let Some(new_id) = requeue_on_masters(client, &job, options, resubmitted).await? {
-            (new_id, client.job(new_id).await?.spec.as_submitted())
-        } else {
-            let mut spec = rerun_spec(client, &job, options, resubmitted).await?;
-            if !options.overrides.is_empty() {
-                spec = super::job_file::with_overrides(client, &spec, options).await?;
-            }
-            (submit_as_owner(client, id, &spec).await?, spec)
-        };
+    let mut spec = rerun_spec(client, &job, options, resubmitted).await?;
+    if !options.overrides.is_empty() {
+        spec = super::job_file::with_overrides(client, &spec, options).await?;
+    }
+    let new_id = submit_as_owner(client, id, &spec).await?;
     resubmitted.insert(id, new_id);
 
-    // A stored job also inherits what `checkpoint.from` names, but not as the work of an earlier run.
     let inherits = spec.checkpoint.inherits.as_ref();
-    let inherits = inherits.filter(|inherits| !inherits.from_jobs.is_empty());
     let resume_text = match inherits.map(|inherits| inherits.from_jobs.as_slice()) {
         None if !spec.checkpoint.from.is_empty() => format!("starts from {}", spec.checkpoint.from),
         None => "starts from its beginning".to_owned(),

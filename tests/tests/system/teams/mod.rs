@@ -157,8 +157,8 @@ async fn job_requeued_by_admin_keeps_owner_and_team() {
         assert_eq!(job["user"], "bob");
         assert_eq!(job["spec"]["booking"]["account"], "vision");
         if tls == TlsMode::On {
-            // The audit log names the owner in the admin's call.
-            site.wait_until("grep Jobs/Requeue audit | grep 'job 1 of bob, as job 2'")
+            // The audit log names bob as the submitter, and the admin under `via`.
+            site.wait_until(r#"grep Jobs/Submit audit | grep '"who":"bob"' | grep '"via":"'"#)
                 .await;
             site.assert_fails("ada requeue 1", NOT_PERMITTED_STATUS)
                 .await;
