@@ -7,6 +7,7 @@ use berth_api::rerun::{self, JobReader, ListedJobs, ReadFuture, RerunOptions};
 use berth_api::{Request, Response};
 use berth_proto::convert::decode_key;
 use berth_proto::v1;
+use berth_state::apply::Rejection;
 use berth_tls::LeafCert;
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView};
@@ -17,8 +18,10 @@ use super::impersonation::impersonate;
 use super::{admission, job_files, response_error, submission};
 use crate::shared::MasterContext;
 
-/// The whole bytes at the end of a UUIDv7 that hold neither its time, nor its version, nor its variant.
-const RANDOM_KEY_BYTES: usize = 7;
+/// The bits of a UUIDv7 that hold neither its time, nor its version, nor its variant.
+const RANDOM_BITS: u128 = (0xfff << 64) | ((1 << 62) - 1);
+/// The bits of a rerun's key that depend on the request's other fields.
+const REQUEST_BITS: u128 = (1 << 24) - 1;
 
 impl JobReader for MasterContext {
     type Error = ApiError;
@@ -48,19 +51,15 @@ pub(super) async fn requeue(
     caller: Option<Arc<LeafCert>>,
     request: v1::RequeueJobRequest,
 ) -> Result<v1::SubmitResponse, ApiError> {
-    let key = submission_key(&request)?;
+    let key = RerunKey::of(&request)?;
     admission::require_version(shared, RELEASE_0_5).await?;
     let job = shared.read_job(JobId(request.job)).await?;
-    let response = match submit_rerun(shared, caller, &job, request, key).await {
-        Ok(response) => response,
-        // A retry may be refused because of the very job that its first try created.
-        Err(error) => match shared.current_state().await?.submissions.get(&key) {
-            Some(earlier) => v1::SubmitResponse {
-                job: earlier.job.0,
-                duplicate: true,
-                ..Default::default()
-            },
-            None => return Err(error),
+    let response = match key.earlier_response(shared).await? {
+        Some(response) => response,
+        None => match submit_rerun(shared, caller, &job, request, key.stored).await {
+            Ok(response) => response,
+            // A retry may be refused because of the very job that its first try has created meanwhile.
+            Err(error) => key.earlier_response(shared).await?.ok_or(error)?,
         },
     };
     let owner = &job.spec.user;
@@ -73,12 +72,57 @@ pub(super) async fn requeue(
     Ok(response)
 }
 
-/// Mixes the request into its key. A rerun's spec changes with time, so only the key can prove that a call is a retry.
-fn submission_key(request: &v1::RequeueJobRequest) -> Result<u128, ApiError> {
-    let mut key = decode_key(&request.key)?.to_le_bytes();
-    let digest = Sha256::digest(request.encode_to_vec());
-    key[..RANDOM_KEY_BYTES].copy_from_slice(&digest[..RANDOM_KEY_BYTES]);
-    Ok(u128::from_le_bytes(key))
+/// A rerun's spec changes with time, so only its key can prove that a call is a retry.
+struct RerunKey {
+    sent: u128,
+    /// Has a digest of `sent` above a digest of the request, so that all uses of one key are neighbours in the state.
+    stored: u128,
+}
+
+fn digest(bytes: &[u8]) -> u128 {
+    let mut half = [0; 16];
+    half.copy_from_slice(&Sha256::digest(bytes)[..16]);
+    u128::from_le_bytes(half)
+}
+
+impl RerunKey {
+    fn of(request: &v1::RequeueJobRequest) -> Result<Self, ApiError> {
+        let sent = decode_key(&request.key)?;
+        // A UUID has several spellings.
+        let canonical = v1::RequeueJobRequest {
+            key: sent.to_string(),
+            ..request.clone()
+        };
+        let stored = (sent & !RANDOM_BITS)
+            | (digest(&sent.to_le_bytes()) & RANDOM_BITS & !REQUEST_BITS)
+            | (digest(&canonical.encode_to_vec()) & REQUEST_BITS);
+        Ok(Self { sent, stored })
+    }
+
+    /// Returns `None` for a new key, and fails if the key was used for anything else.
+    async fn earlier_response(
+        &self,
+        shared: &MasterContext,
+    ) -> Result<Option<v1::SubmitResponse>, ApiError> {
+        let state = shared.current_state().await?;
+        if let Some(earlier) = state.submissions.get(&self.stored) {
+            return Ok(Some(v1::SubmitResponse {
+                job: earlier.job.0,
+                duplicate: true,
+                ..Default::default()
+            }));
+        }
+        let neighbours = (self.stored & !REQUEST_BITS)..=(self.stored | REQUEST_BITS);
+        let rerun = state
+            .submissions
+            .range(neighbours)
+            .next()
+            .map(|(_, other)| other);
+        match rerun.or(state.submissions.get(&self.sent)) {
+            Some(other) => Err(Rejection::KeyReused(other.job).to_api()),
+            None => Ok(None),
+        }
+    }
 }
 
 async fn submit_rerun(

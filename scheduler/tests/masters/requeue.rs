@@ -36,6 +36,9 @@ async fn requeue_makes_one_job_for_each_key() {
     // The rule now refuses a further rerun, but not a retry.
     let further = expect_error(jobs.requeue(requeue(4, array))).await;
     assert!(further.message.contains("already"), "{further:?}");
+    let mut other = request.clone();
+    other.fresh = true;
+    assert_eq!(expect_error(jobs.requeue(other)).await.reason, "KEY_REUSED");
     let again = ok(jobs.requeue(request)).await;
     assert_eq!((again.job, again.duplicate), (first.job, true));
     drop(jobs);
