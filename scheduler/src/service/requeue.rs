@@ -15,7 +15,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::impersonation::impersonate;
-use super::{admission, job_files, response_error, submission};
+use super::{access, admission, job_files, response_error, submission};
 use crate::shared::MasterContext;
 
 /// The bits of a UUIDv7 that hold neither its time, nor its version, nor its variant.
@@ -144,6 +144,8 @@ async fn submit_rerun(
             ErrorKind::PermissionDenied => rerun::owner_refusal(error, job.id, owner),
             _ => error,
         })?);
+        access::check(path, caller.as_deref())
+            .map_err(|error| rerun::owner_refusal(error, job.id, owner))?;
     }
     let options = RerunOptions {
         held: request.hold,
