@@ -198,11 +198,12 @@ pub enum HistoryLookup {
         before: u64,
         limit: u32,
     },
-    /// Finished jobs that match and lie in both ranges, highest id first.
+    /// Finished jobs that match and lie in both ranges.
     ById {
         filter: JobFilter,
         seqs: Range<u64>,
         ids: Range<JobId>,
+        order: IdOrder,
         limit: u32,
     },
     /// All finished jobs, including array elements, newest first.
@@ -211,4 +212,10 @@ pub enum HistoryLookup {
         before: u64,
         limit: u32,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdOrder {
+    Ascending,
+    Descending,
 }

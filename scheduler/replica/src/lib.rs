@@ -73,7 +73,7 @@ use thiserror::Error;
 pub use calls::CallOrigin;
 pub use clock::{ClockReport, MAX_CLOCK_DIFFERENCE_MS};
 pub use config::{Bootstrap, ProviderConfig, ReplicaConfig};
-pub use io::{Effect, HistoryLookup, Input, PoolCall};
+pub use io::{Effect, HistoryLookup, IdOrder, Input, PoolCall};
 pub use peer::{PeerDecodeError, PeerMessage};
 pub use pools::{PoolConfig, cluster_tag};
 pub use reads::{HISTORY_PAGE, PreparedRead, ReadCost};

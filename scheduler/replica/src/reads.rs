@@ -173,9 +173,7 @@ impl PreparedRead {
         let state = &self.snapshot.state;
         match (&self.request, found.first()) {
             (Request::ListJobs(filter), _) => self.snapshot.list_from_history(filter, found),
-            (Request::ListHoldings(request), _) => {
-                views::finished_holdings(request, found, state.finished)
-            }
+            (Request::ListHoldings(request), _) => self.snapshot.holdings_page(request, found),
             (Request::GetJob { .. }, Some(found)) => {
                 Response::Job(Box::new(jobs::rendered(query::finished_view(found))))
             }

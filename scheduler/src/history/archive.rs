@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use berth_raft_store::{HistoryRecord, HistoryStore};
-use berth_replica::HistoryLookup;
+use berth_replica::{HistoryLookup, IdOrder};
 use berth_state::{FinishedJob, query};
 use berth_types::{JobFilter, JobId};
 use tracing::error;
@@ -67,8 +67,9 @@ impl HistoryArchive {
                 ref filter,
                 ref seqs,
                 ref ids,
+                order,
                 limit,
-            } => self.list_by_id(filter, seqs, ids, limit),
+            } => self.list_by_id(filter, seqs, ids, order, limit),
         }
     }
 
@@ -134,6 +135,7 @@ impl HistoryArchive {
         filter: &JobFilter,
         seqs: &Range<u64>,
         ids: &Range<JobId>,
+        order: IdOrder,
         limit: u32,
     ) -> Vec<FinishedJob> {
         let row_filter = RowFilter::new(filter);
@@ -154,7 +156,11 @@ impl HistoryArchive {
                 }
             }
         }
-        let records = seq_by_id.into_values().rev().filter_map(read);
+        let mut sorted: Vec<u64> = seq_by_id.into_values().collect();
+        if order == IdOrder::Descending {
+            sorted.reverse();
+        }
+        let records = sorted.into_iter().filter_map(read);
         let matching = records.filter(|job| query::matches_finished(filter, job));
         matching.take(limit as usize).collect()
     }

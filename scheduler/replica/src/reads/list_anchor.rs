@@ -14,8 +14,8 @@ const COUNT_MASK: u64 = (1 << COUNT_BITS) - 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AnchoredCursor {
-    /// The page has ids below this one.
-    pub(super) before: JobId,
+    /// A page of jobs has ids below this one, and a page of allocations begins with it.
+    pub(super) bound: JobId,
     /// The number of finished jobs at the first page.
     pub(super) finished: u64,
 }
@@ -23,7 +23,7 @@ pub(super) struct AnchoredCursor {
 impl AnchoredCursor {
     /// An id that does not fit gives a plain token, which skips nothing but may repeat a job.
     pub(super) fn encode(self) -> u64 {
-        let JobId(id) = self.before;
+        let JobId(id) = self.bound;
         if id >> ID_BITS != 0 {
             return id;
         }
@@ -37,7 +37,7 @@ impl AnchoredCursor {
         }
         let finished_since = finished_now.wrapping_sub(token >> ID_BITS) & COUNT_MASK;
         Some(Self {
-            before: JobId(token & ((1 << ID_BITS) - 1)),
+            bound: JobId(token & ((1 << ID_BITS) - 1)),
             // A restore can set the count back.
             finished: finished_now
                 .checked_sub(finished_since)
@@ -54,7 +54,7 @@ mod tests {
     fn token_keeps_counts_beyond_its_bits() {
         for finished in [0, 7, COUNT_MASK, 5 * COUNT_MASK] {
             let cursor = AnchoredCursor {
-                before: JobId(3_000_000_000),
+                bound: JobId(3_000_000_000),
                 finished,
             };
             for since in [0, 1, COUNT_MASK] {

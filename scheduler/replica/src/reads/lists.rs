@@ -14,7 +14,7 @@ use berth_types::{JobFilter, JobId, JobView};
 use super::jobs::rendered;
 use super::list_anchor::AnchoredCursor;
 use super::{HISTORY_PAGE, ReadCost, ReadSnapshot, page_size};
-use crate::HistoryLookup;
+use crate::{HistoryLookup, IdOrder};
 
 /// Set in the tokens of a list in queue order. The next two bits encode the kind of [`JobListCursor`].
 const QUEUE_ORDER_PAGE: u64 = 1 << 62;
@@ -113,22 +113,21 @@ impl ReadSnapshot {
             _ => {
                 let cursor = self.id_cursor(filter);
                 let (page, has_more) =
-                    query::list_jobs(state, filter, Some(cursor.before), limit as usize);
+                    query::list_jobs(state, filter, Some(cursor.bound), limit as usize);
                 let last_id = page.last().filter(|_| has_more).map(|job| job.id);
                 if cursor.finished < state.finished {
                     return Err(Box::new(HistoryLookup::ById {
                         filter: filter.clone(),
                         seqs: cursor.finished + 1..state.finished + 1,
-                        ids: last_id.unwrap_or_default()..cursor.before,
+                        ids: last_id.unwrap_or_default()..cursor.bound,
+                        order: IdOrder::Descending,
                         limit,
                     }));
                 }
                 // An older leader would take an anchored token for a job id.
                 let is_anchored = wants_finished && state.cluster_version >= RELEASE_0_5;
                 let next = match last_id {
-                    Some(before) if is_anchored => {
-                        Some(AnchoredCursor { before, ..cursor }.encode())
-                    }
+                    Some(bound) if is_anchored => Some(AnchoredCursor { bound, ..cursor }.encode()),
                     _ => last_id.map(|id| id.0),
                 };
                 (page, next)
@@ -150,8 +149,8 @@ impl ReadSnapshot {
     /// Where a page in the order of ids begins. Without an anchored token, the list is anchored now.
     fn id_cursor(&self, filter: &JobFilter) -> AnchoredCursor {
         let finished = self.state.finished;
-        let before = JobId(filter.page_token.unwrap_or(u64::MAX));
-        AnchoredCursor::decode(before.0, finished).unwrap_or(AnchoredCursor { before, finished })
+        let bound = JobId(filter.page_token.unwrap_or(u64::MAX));
+        AnchoredCursor::decode(bound.0, finished).unwrap_or(AnchoredCursor { bound, finished })
     }
 
     /// The page for which [`Self::list`] returned a lookup.
@@ -161,7 +160,7 @@ impl ReadSnapshot {
             return finished_page(filter, found);
         }
         let limit = page_size(filter.limit) as usize;
-        let (unfinished, _) = query::list_jobs(&self.state, filter, Some(cursor.before), limit);
+        let (unfinished, _) = query::list_jobs(&self.state, filter, Some(cursor.bound), limit);
         let mut jobs = Vec::new();
         for job in unfinished {
             jobs.push(trim_for_list(filter, self.view_of(job)));
@@ -175,7 +174,7 @@ impl ReadSnapshot {
         jobs.sort_by_key(|job| Reverse(job.id));
         jobs.truncate(limit);
         let next = match jobs.get(limit - 1).map(|last| last.id) {
-            Some(before) => Some(AnchoredCursor { before, ..cursor }.encode()),
+            Some(bound) => Some(AnchoredCursor { bound, ..cursor }.encode()),
             None if cursor.finished > 0 => Some(HISTORY_PAGE | (cursor.finished + 1)),
             None => None,
         };

@@ -3,21 +3,19 @@
 //! Dashboards poll continuously, so the overview and the allocations can be fetched incrementally.
 
 mod allocations;
+mod holdings;
 mod tiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_api::Response;
-use berth_api::views::{
-    AllocationsPage, AllocationsRequest, ClusterOverview, JobMetricsView, OverviewRequest,
-};
+use berth_api::views::{ClusterOverview, JobMetricsView, OverviewRequest};
 use berth_state::{FinishedJob, Job, JobKind, query};
-use berth_types::{ClusterEvent, JobId, MAX_PAGE_SIZE, NodeId, ServiceName};
+use berth_types::{ClusterEvent, NodeId, ServiceName};
 use imbl::OrdMap;
 
-use super::{HISTORY_PAGE, ReadSnapshot};
-use crate::HistoryLookup;
+use super::ReadSnapshot;
 use crate::leader::Leader;
 
 /// From its high bits to its low ones, a version consists of the Raft term, the tenure and a counter.
@@ -134,41 +132,6 @@ impl ReadSnapshot {
             alarm: alarm.cloned().unwrap_or_default(),
         }))
     }
-
-    /// A page of unfinished jobs' GPU allocations, or the history lookup for the next page.
-    pub(super) fn holdings(
-        &self,
-        request: &AllocationsRequest,
-    ) -> Result<Response, Box<HistoryLookup>> {
-        let state = &self.state;
-        let token = request.page_token.unwrap_or(0);
-        if token & HISTORY_PAGE != 0 {
-            let before = token & !HISTORY_PAGE;
-            let remaining = before.saturating_sub(request.after_finished.saturating_add(1));
-            let limit = remaining.min(MAX_PAGE_SIZE.into()) as u32;
-            return Err(HistoryLookup::Newest { before, limit }.into());
-        }
-        // Only jobs that were placed have allocations, and each of those has a ledger account.
-        let mut ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);
-        let attempts = ids
-            .by_ref()
-            .take(MAX_PAGE_SIZE as usize)
-            .filter_map(|id| state.job(id))
-            .flat_map(|job| allocations::allocations(job))
-            .collect();
-        let next = match ids.next() {
-            Some(id) => Some(id.0),
-            None if state.finished > request.after_finished => {
-                Some(HISTORY_PAGE | (state.finished + 1))
-            }
-            None => None,
-        };
-        Ok(Response::Holdings(AllocationsPage {
-            attempts,
-            next,
-            finished: state.finished,
-        }))
-    }
 }
 
 pub(super) fn finished_metrics(found: &FinishedJob) -> Response {
@@ -177,27 +140,4 @@ pub(super) fn finished_metrics(found: &FinishedJob) -> Response {
         series: found.job.metrics.as_deref().cloned().unwrap_or_default(),
         ..JobMetricsView::default()
     }))
-}
-
-/// A page of finished jobs' GPU allocations, from the lookup that [`ReadSnapshot::holdings`] returned.
-pub(super) fn finished_holdings(
-    request: &AllocationsRequest,
-    found: &[FinishedJob],
-    finished: u64,
-) -> Response {
-    let is_in_range = |record: &&FinishedJob| {
-        record.ended_ms >= request.from_ms && record.seq > request.after_finished
-    };
-    // Records come newest first, so another page follows if one older than the last may be in range.
-    let last = found
-        .last()
-        .filter(|last| is_in_range(last) && last.seq - 1 > request.after_finished);
-    let records = found.iter().filter(is_in_range);
-    Response::Holdings(AllocationsPage {
-        attempts: records
-            .flat_map(|record| allocations::allocations(&record.job))
-            .collect(),
-        next: last.map(|last| HISTORY_PAGE | last.seq),
-        finished,
-    })
 }

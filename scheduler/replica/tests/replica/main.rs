@@ -29,6 +29,7 @@ mod lost_nodes;
 mod lost_tasks;
 mod membership;
 mod nodes;
+mod paging;
 mod pools;
 mod reads;
 mod reconnects;

@@ -18,7 +18,7 @@ pub(crate) struct ListedPages {
 
 impl ReplicaCluster {
     /// Sends a read, and intercepts it after the leader has confirmed it but before it is answered.
-    fn confirmed_read(&mut self, request: Request) -> PreparedRead {
+    pub(crate) fn confirmed_read(&mut self, request: Request) -> PreparedRead {
         self.held_reads = Some(Vec::new());
         self.send_request(self.leader(), request);
         self.drain_inputs();

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use berth_planner::Plan;
 use berth_planner::policy::ClusterSnapshot;
-use berth_replica::{Effect, HistoryLookup, Input, PreparedRead, Replica};
+use berth_replica::{Effect, HistoryLookup, IdOrder, Input, PreparedRead, Replica};
 use berth_state::FinishedJob;
 use berth_state::codec::encode_state;
 use berth_types::{MasterId, MasterInfo};
@@ -495,6 +495,7 @@ fn query_history(host: &MasterHost, lookup: &HistoryLookup) -> Vec<FinishedJob> 
             filter,
             seqs,
             ids,
+            order,
             limit,
         } => {
             let mut found: Vec<FinishedJob> = history
@@ -503,7 +504,10 @@ fn query_history(host: &MasterHost, lookup: &HistoryLookup) -> Vec<FinishedJob> 
                 .filter(|(_, job)| berth_state::query::matches_finished(filter, job))
                 .map(|(_, job)| (*job).clone())
                 .collect();
-            found.sort_by_key(|job| std::cmp::Reverse(job.job.id));
+            found.sort_by_key(|job| job.job.id);
+            if *order == IdOrder::Descending {
+                found.reverse();
+            }
             found.truncate(*limit as usize);
             found
         }
