@@ -96,7 +96,7 @@ impl TryFrom<v1::GetJobRequest> for Request {
 convert! {
     JobFilter: TryFrom<v1::ListJobsRequest> {
         states, user, queue, name_prefix, id_prefix, finished, page_token, limit as page_size,
-        array, workflow, in_queue_order as in_turn, elements, steps, ended_since_ms, briefs,
+        array, workflow, in_queue_order as in_turn, elements, steps, ended_since_ms, briefs, snapshot,
     }
     // Not part of the filter: the serving master reads it from the request, to shorten the jobs that it returns.
     encode { outlines: false }

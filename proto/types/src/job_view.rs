@@ -52,6 +52,9 @@ pub struct JobFilter {
     /// Allows the response to list pending jobs as the smaller [`JobBrief`]s.
     #[serde(default)]
     pub briefs: bool,
+    /// In queue order, takes all pages from the state at the first.
+    #[serde(default)]
+    pub snapshot: bool,
 }
 
 impl JobFilter {

@@ -148,6 +148,7 @@ impl Leader<'_> {
             return;
         }
         *self.last_slow_ms = now_ms;
+        self.changes.lists.expire(now_ms);
         if *self.last_progress_ms + self.config.progress_every_ms <= now_ms {
             *self.last_progress_ms = now_ms;
             self.propose_progress();

@@ -7,6 +7,7 @@
 mod cluster;
 mod jobs;
 mod list_anchor;
+mod list_snapshots;
 mod lists;
 mod logs;
 mod pods;
@@ -67,7 +68,10 @@ impl ReadCost {
 }
 
 /// The state and the leader's memory at one moment. It shares their records, so it is taken in constant time.
+#[derive(Clone)]
 pub(crate) struct ReadSnapshot {
+    /// Set if the leader keeps it for the later pages of a list.
+    id: Option<u64>,
     pub(crate) state: State,
     pub(crate) wait_reasons: Arc<BTreeMap<JobId, WaitReason>>,
     pub(crate) services: Arc<ServicesView>,
@@ -206,6 +210,7 @@ fn subject_job(request: &Request) -> Option<JobId> {
 impl Leader<'_> {
     pub(crate) fn snapshot(&self) -> ReadSnapshot {
         ReadSnapshot {
+            id: None,
             state: self.state.clone(),
             wait_reasons: Arc::clone(&self.rounds.wait_reasons),
             services: self.services.view(),
@@ -253,10 +258,14 @@ impl Leader<'_> {
                 return;
             }
             _ => {
+                let snapshot = match self.snapshot_for(&request) {
+                    Ok(snapshot) => snapshot,
+                    Err(error) => return origin.respond(Response::Error(error), out),
+                };
                 let read = PreparedRead {
                     origin,
                     request,
-                    snapshot: self.snapshot(),
+                    snapshot,
                 };
                 if read.cost() == ReadCost::Trivial
                     && let Ok(response) = read.answer()

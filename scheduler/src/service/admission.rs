@@ -83,7 +83,7 @@ async fn catch_up(shared: &MasterContext) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// For jobs that this master builds itself, parts of which an older leader would drop.
+/// For requests of which an older leader would drop a part.
 pub(super) async fn require_version(shared: &MasterContext, version: u32) -> Result<(), ApiError> {
     if supports_version(shared, version).await? {
         return Ok(());

@@ -5,6 +5,7 @@ use berth_proto::rpc::Encoded;
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
 use berth_types::JobId;
+use berth_types::cluster_version::RELEASE_0_5;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
@@ -86,6 +87,11 @@ impl v1::jobs_server::Jobs for JobsService {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<Encoded>, Status> {
+        if request.get_ref().snapshot {
+            admission::require_version(&self.0, RELEASE_0_5)
+                .await
+                .map_err(|e| to_status(&e))?;
+        }
         let detail = if request.get_ref().outlines {
             JobDetail::Outline
         } else {

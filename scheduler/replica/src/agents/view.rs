@@ -13,6 +13,7 @@ use super::epilogs::is_completing;
 use super::metrics::{MetricBuffers, buffered_series};
 use super::usage::AttemptMeter;
 
+#[derive(Clone)]
 pub(crate) struct AgentsView {
     pub(crate) connected: OrdMap<NodeId, Arc<TaskIsolation>>,
     pub(crate) telemetry: GpuTelemetry,

@@ -25,26 +25,38 @@ const REST_CURSOR: u64 = 1 << 60;
 /// The low bits hold a job id, or an index into the planner's ranking. A tail cursor has the job's priority above
 /// them, saturated to 16 bits.
 const ID_BITS: u32 = 44;
+/// In a list from a kept snapshot, which has the job's priority, the bits from here up to the flags are its id.
+const SNAPSHOT_ID_SHIFT: u32 = 40;
+pub(super) const SNAPSHOT_ID_MASK: u64 = (REST_CURSOR >> SNAPSHOT_ID_SHIFT) - 1;
 
-fn encode_token(cursor: JobListCursor) -> u64 {
+pub(super) fn snapshot_id(token: u64) -> u64 {
+    (token >> SNAPSHOT_ID_SHIFT) & SNAPSHOT_ID_MASK
+}
+
+fn encode_token(snapshot: &ReadSnapshot, cursor: JobListCursor) -> u64 {
     let position = match cursor {
         JobListCursor::Head(index) => index as u64,
+        JobListCursor::Tail(key) if snapshot.id.is_some() => TAIL_CURSOR | key.job.0,
         JobListCursor::Tail(key) => {
             let priority = key.priority.0.clamp(i16::MIN.into(), i16::MAX.into()) as u16;
             TAIL_CURSOR | (u64::from(priority) << ID_BITS) | key.job.0
         }
         JobListCursor::Rest(job) => REST_CURSOR | job.0,
     };
-    QUEUE_ORDER_PAGE | position
+    QUEUE_ORDER_PAGE | (snapshot.id.unwrap_or(0) << SNAPSHOT_ID_SHIFT) | position
 }
 
-fn decode_token(state: &State, token: u64) -> JobListCursor {
-    let low_bits = token & ((1 << ID_BITS) - 1);
+fn decode_token(snapshot: &ReadSnapshot, token: u64) -> JobListCursor {
+    let state = &snapshot.state;
+    let is_kept = snapshot.id.is_some();
+    let id_bits = if is_kept { SNAPSHOT_ID_SHIFT } else { ID_BITS };
+    let low_bits = token & ((1 << id_bits) - 1);
     let job = JobId(low_bits);
     match token & (TAIL_CURSOR | REST_CURSOR) {
         0 => JobListCursor::Head(low_bits as usize),
         TAIL_CURSOR => {
             let priority = Reverse(match (token >> ID_BITS) as i16 {
+                _ if is_kept => state.job(job).map_or(0, |job| job.spec.priority),
                 // The priority may have been saturated, so read it from the job.
                 i16::MIN | i16::MAX if let Some(job) = state.job(job) => job.spec.priority,
                 // The job is gone. Repeating others is better than skipping them.
@@ -105,10 +117,10 @@ impl ReadSnapshot {
             Some(token) if token & HISTORY_PAGE != 0 => return Err(lookup(token & !HISTORY_PAGE)),
             Some(token) if token & QUEUE_ORDER_PAGE != 0 => {
                 let order = self.order.pending_jobs(state);
-                let from = decode_token(state, token);
+                let from = decode_token(self, token);
                 let (page, next) =
                     query::list_in_queue_order(state, order, filter, from, limit as usize);
-                (page, next.map(encode_token))
+                (page, next.map(|cursor| encode_token(self, cursor)))
             }
             _ => {
                 let cursor = self.id_cursor(filter);

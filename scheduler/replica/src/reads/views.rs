@@ -29,6 +29,7 @@ pub(crate) struct ChangeTracker {
     pub(super) base_version: u64,
     pub(super) versions: NodeVersions,
     pub(super) bridges: super::pods::BridgeBaselines,
+    pub(crate) lists: super::list_snapshots::ListSnapshots,
 }
 
 #[derive(Clone, Default)]

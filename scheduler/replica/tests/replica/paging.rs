@@ -3,9 +3,9 @@
 use berth_api::views::AllocationsRequest;
 use berth_api::{Request, Response};
 use berth_replica::HistoryLookup;
-use berth_types::{Epoch, JobId, Rank, TaskKey};
+use berth_types::{Epoch, JobFilter, JobId, Rank, TaskKey};
 
-use crate::cluster::{ReplicaCluster, exit, gang};
+use crate::cluster::{ReplicaCluster, cancel_request, exit, gang};
 
 #[test]
 fn holdings_keep_the_place_of_a_job_that_finishes_between_pages() {
@@ -38,4 +38,29 @@ fn holdings_keep_the_place_of_a_job_that_finishes_between_pages() {
     };
     let listed: Vec<JobId> = page.attempts.iter().map(|attempt| attempt.job).collect();
     assert_eq!((listed, page.next), (vec![jobs[1]], None));
+}
+
+#[test]
+fn snapshot_in_queue_order_lists_each_job_once_or_expires() {
+    let mut cluster = ReplicaCluster::new(3);
+    let queued: Vec<JobId> = (0..6).map(|_| cluster.submit(gang(1))).collect();
+    let mut filter = JobFilter {
+        in_queue_order: true,
+        snapshot: true,
+        limit: 2,
+        ..JobFilter::default()
+    };
+    let Response::Jobs { next, .. } = cluster.call(Request::ListJobs(filter.clone())) else {
+        panic!("expected a job list")
+    };
+    filter.page_token = next;
+
+    // Every other job moves up by one.
+    cluster.expect_done(cancel_request(queued[0], "ada"));
+    cluster.submit(gang(1));
+    assert_eq!(cluster.list_all_pages(filter.clone()).ids, queued[2..]);
+
+    cluster.change_leader();
+    let error = cluster.expect_error(Request::ListJobs(filter));
+    assert_eq!(error.reason, "PAGE_TOKEN_EXPIRED");
 }

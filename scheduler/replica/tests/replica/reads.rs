@@ -157,6 +157,9 @@ fn pages_match_a_full_scan() {
         filter.in_queue_order = true;
         let listed = cluster.list_all_pages(filter.clone());
         assert_eq!(listed.ids, in_queue_order, "{filter:?}");
+        filter.snapshot = true;
+        let listed = cluster.list_all_pages(filter.clone());
+        assert_eq!(listed.ids, in_queue_order, "{filter:?}");
     }
 }
 
