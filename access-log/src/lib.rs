@@ -7,6 +7,7 @@
 
 mod body;
 mod record;
+mod rotation;
 mod writer;
 
 pub use body::LoggedBody;

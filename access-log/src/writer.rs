@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -15,6 +16,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
 use crate::TARGET;
+use crate::rotation::{MAX_FILE_BYTES, RotatingFile};
 
 const MAX_QUEUED_LINES: usize = 8_192;
 /// The pause after a write, so that a busy server does not wake the thread for every line.
@@ -93,9 +95,18 @@ pub struct LogWriter(LineQueue);
 
 impl LogWriter {
     /// Logs this process's requests to standard error, at the level in `BERTH_LOG` or else at `default_level`.
-    pub fn install(default_level: LevelFilter) -> io::Result<Self> {
+    /// `rotated_file` names the file to which standard error appends, if this process is to bound it.
+    pub fn install(default_level: LevelFilter, rotated_file: Option<PathBuf>) -> io::Result<Self> {
         // With its own descriptor, a blocked write does not hold the lock of `io::stderr`.
-        let writer = Self::new(File::from(io::stderr().as_fd().try_clone_to_owned()?))?;
+        let file = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+        let writer = match rotated_file {
+            Some(path) => Self::new(RotatingFile {
+                file,
+                path,
+                max_bytes: MAX_FILE_BYTES,
+            })?,
+            None => Self::new(file)?,
+        };
         let setting = std::env::var("BERTH_LOG").unwrap_or_default();
         let level = configured_level(&setting);
         if level.is_none() && !setting.is_empty() {

@@ -280,7 +280,7 @@ async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult 
     } else {
         LevelFilter::INFO
     };
-    let _log = LogWriter::install(level)?;
+    let _log = LogWriter::install(level, None)?;
 
     let router = Router::new().fallback(serve).with_state(server);
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));

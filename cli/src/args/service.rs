@@ -28,6 +28,9 @@ pub(crate) struct GatewayArgs {
     /// Take over from the gateway that runs at this address, without refusing a connection; that one drains and exits
     #[arg(long)]
     pub(crate) replace: bool,
+    /// Rotate this file, to which `berth up` has redirected standard error
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub(crate) rotate_log: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

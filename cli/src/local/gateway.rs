@@ -31,7 +31,16 @@ pub(super) fn start(dir: &Path) -> Result<(String, Child), CliError> {
     std::fs::write(&file, &address).map_err(|error| CliError::file(&file, error))?;
 
     let dir = dir.to_string_lossy();
-    let args = ["gateway", "--listen", &address, "--dir", &dir];
+    let log = paths.log().display().to_string();
+    let args = [
+        "gateway",
+        "--listen",
+        &address,
+        "--dir",
+        &dir,
+        "--rotate-log",
+        &log,
+    ];
     let child = spawn_daemon(&std::env::current_exe()?, &args, &paths)?;
     Ok((format!("http://{address}"), child))
 }

@@ -87,7 +87,7 @@ pub(crate) async fn run(context: &CommandContext, args: GatewayArgs) -> CliResul
         tls,
         require_keys: args.keys,
     });
-    let log = LogWriter::install(LevelFilter::INFO)?;
+    let log = LogWriter::install(LevelFilter::INFO, args.rotate_log)?;
     // This thread serves the requests, so it must not wait for standard error.
     let note = |text: &str| log.note(&printable_lines(text));
     note(&format!("the gateway listens at {url}"));
