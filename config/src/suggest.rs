@@ -8,9 +8,17 @@ const VERY_SIMILAR: f64 = 0.85;
 /// Returns the name that `name` is probably a misspelling of. Prefers `None` to a bad guess, since the caller can then
 /// list all names.
 pub fn closest_match<'n>(name: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+    // An edit distance takes time and memory in the product of the two lengths.
+    const MAX_NAME_BYTES: usize = 128;
+    if name.len() > MAX_NAME_BYTES {
+        return None;
+    }
     let name = name.to_lowercase();
     let mut best: Option<((usize, f64), &str)> = None;
     for candidate in names {
+        if candidate.len() > MAX_NAME_BYTES {
+            continue;
+        }
         let lower = candidate.to_lowercase();
         let edits = strsim::damerau_levenshtein(&name, &lower);
         let similarity = strsim::jaro_winkler(&name, &lower);

@@ -12,6 +12,7 @@ mod checkpoint_sources;
 mod cluster;
 mod deadline_warning;
 mod dependencies;
+mod file_limits;
 mod impersonation;
 mod inherited_checkpoints;
 mod job_certificates;

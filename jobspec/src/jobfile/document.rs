@@ -8,7 +8,9 @@ use berth_types::ValidationError;
 use serde_json::{Map, Value};
 
 use super::keys::{JOB, ValueKind};
+use super::reader::is_extension_key;
 use super::syntax;
+use super::syntax::error::MAX_NESTING;
 use super::syntax_tree::{SyntaxNode, TOML_DATE};
 
 /// The size limit of a job file: enough for a workflow of 10,000 jobs with 1,600 bytes each.
@@ -119,7 +121,38 @@ fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, Str
     }
 }
 
+/// The bytes of all keys and strings, and one for each value.
+fn value_bytes(value: &Value) -> usize {
+    let contents: usize = match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(value_bytes).sum(),
+        Value::Object(table) => table
+            .iter()
+            .map(|(key, item)| key.len() + value_bytes(item))
+            .sum(),
+        _ => 0,
+    };
+    contents + 1
+}
+
 impl JobDocument {
+    /// The bytes that reading each job goes through, with aliases resolved and shared keys included.
+    pub fn job_sizes(&self) -> Vec<usize> {
+        let mut shared = 0;
+        for (key, value) in self.value.as_object().into_iter().flatten() {
+            if key != "jobs" && !is_extension_key(key) {
+                shared += key.len() + value_bytes(value);
+            }
+        }
+        match self.value.get("jobs").and_then(Value::as_object) {
+            Some(jobs) => jobs
+                .iter()
+                .map(|(key, job)| shared + key.len() + value_bytes(job))
+                .collect(),
+            None => vec![shared],
+        }
+    }
+
     /// True if the document has a value at this JSON pointer, such as `/restart/backoff`.
     pub fn has(&self, path: &str) -> bool {
         self.value.pointer(path).is_some()
@@ -151,6 +184,11 @@ pub fn apply_override(document: &mut JobDocument, assignment: &str) -> Result<()
             "KEY=VALUE, such as groups.0.workers=8",
         ));
     };
+    // Values are cloned and dropped recursively.
+    if path.split('.').count() > MAX_NESTING {
+        let hint = format!("a key has at most {MAX_NESTING} parts");
+        return Err(ValidationError::new("--set", "nested too deeply", hint));
+    }
     let mut target = &mut document.value;
     let mut kind = Some(ValueKind::Table(JOB));
     let mut rest = Some(path);
@@ -219,6 +257,10 @@ fn parse_value(text: &str, kind: Option<ValueKind>) -> Value {
         return verbatim();
     };
     let mut value = tree.to_value()["v"].take();
+    // Only YAML's aliases grow so much, and each assignment would get a whole file's allowance of them.
+    if is_list && value_bytes(&value) > 2 * text.len() {
+        return verbatim();
+    }
     match kind {
         Some(ValueKind::String | ValueKind::Path) if !value.is_string() => verbatim(),
         // `12:00:00` is a time of day in TOML.

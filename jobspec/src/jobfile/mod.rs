@@ -9,6 +9,8 @@ mod begin;
 mod counted;
 mod document;
 mod environment;
+#[cfg(test)]
+mod expansion_tests;
 mod foreign;
 mod group;
 pub mod keys;
@@ -44,6 +46,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_types::job::MAX_GROUPS;
 use berth_types::legacy_labels::DASHBOARD_LABEL;
 use berth_types::{GradientCompression, JobSpec, NamedDependency, ValidationError, WorkflowJob};
 use serde_json::Value;
@@ -62,6 +65,9 @@ pub(crate) use units::memory_bytes;
 pub use units::{duration_ms, is_minutes_or_months, thousandths};
 pub use workflow::read_all;
 pub use writer::{to_keys, write};
+
+/// Each error costs a search for its line and for a suggestion.
+const MAX_JOB_ERRORS: usize = 200;
 
 /// The submitter's identity and environment, as far as reading a job file needs them.
 pub struct SubmitterContext<'a> {
@@ -107,6 +113,17 @@ fn read_job(
     key: &str,
     submitter: &SubmitterContext<'_>,
 ) -> Result<WorkflowJob, Vec<ValidationError>> {
+    // This cannot wait for validation: each group gets its own node lists and launcher's defaults.
+    if let Some(Value::Array(groups)) = job_value.get("groups")
+        && groups.len() > MAX_GROUPS
+    {
+        let problem = format!("{} groups", groups.len());
+        return Err(vec![ValidationError::new(
+            "groups",
+            problem,
+            format!("at most {MAX_GROUPS}"),
+        )]);
+    }
     let mut errors = Vec::new();
     let launcher = read_launcher(job_value, submitter, &mut errors);
     let value = match &launcher {
@@ -135,8 +152,10 @@ fn read_job(
         errors.push(ValidationError::new("command", message, hint));
     }
     spec.split_off_head();
+    errors.truncate(MAX_JOB_ERRORS);
     validate_spec(&spec, is_short_form, &mut errors);
     if !errors.is_empty() {
+        errors.truncate(MAX_JOB_ERRORS);
         return Err(errors);
     }
     Ok(WorkflowJob {

@@ -16,9 +16,9 @@ use berth_types::durable::{FROM_JOB_PREFIX, has_scheme};
 use berth_types::job::MAX_TEXT_BYTES;
 use berth_types::{ArraySpec, GroupSpec, ValidationError};
 
-use super::SubmitterContext;
 use super::scheduling::is_set_by_berth;
 use super::units::MessageAndHint;
+use super::{MAX_JOB_ERRORS, SubmitterContext};
 
 /// The recursion limit for `env` variables that refer to each other.
 const MAX_DEPTH: usize = 8;
@@ -93,6 +93,13 @@ impl<'a> PathExpander<'a> {
         Some(value)
     }
 
+    /// Counts an insertion. Returns false if it is to be left out, since the job is too large already.
+    fn charge(&self, bytes: usize) -> bool {
+        let before = self.expanded_bytes.get();
+        self.expanded_bytes.set(before + bytes);
+        before <= MAX_EXPANDED_BYTES
+    }
+
     fn home(&self) -> Option<String> {
         (self.submitter.env_var)("HOME").filter(|home| !home.is_empty())
     }
@@ -123,8 +130,13 @@ impl<'a> PathExpander<'a> {
             && is_path
         {
             // A temporary leading colon lets the first path of a list match like the others.
-            text = format!(":{text}")
-                .replace(":~/", &format!(":{home}/"))
+            let list = format!(":{text}");
+            let count = list
+                .matches(":~/")
+                .take_while(|_| self.charge(home.len()))
+                .count();
+            text = list
+                .replacen(":~/", &format!(":{home}/"), count)
                 .split_off(1);
         }
         placeholder::replace(&text, |reference| {
@@ -217,11 +229,14 @@ impl<'a> PathExpander<'a> {
         text: &str,
         errors: &mut Vec<ValidationError>,
     ) -> String {
+        if errors.len() >= MAX_JOB_ERRORS {
+            return text.to_owned();
+        }
         let (first, _) = text.split_once('/').unwrap_or((text, ""));
         // Only the first problem is reported.
         let mut problem = None;
         let (home, rest) = match self.home() {
-            Some(home) if first == "~" => (home, &text[1..]),
+            Some(home) if first == "~" && self.charge(home.len()) => (home, &text[1..]),
             // `~` without `HOME`, or `~bob/x`. A lone `~name` is an ordinary file name.
             _ if first == "~" || (first.starts_with('~') && first != text) => {
                 let message = format!("the directory of `{}` is not known", first.escape_debug());
@@ -329,6 +344,9 @@ impl<'a> PathExpander<'a> {
 
     /// Resolves an already expanded path against the job file's directory.
     pub(super) fn make_absolute(&self, path: &str) -> String {
+        if !path.starts_with('/') && !self.charge(self.submitter.directory.as_os_str().len()) {
+            return path.to_owned();
+        }
         let path = self.submitter.directory.join(path);
         PathBuf::from_iter(path.components()).display().to_string()
     }

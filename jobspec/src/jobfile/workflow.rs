@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use berth_types::workflow::{MAX_WORKFLOW_BYTES, MAX_WORKFLOW_JOBS, job_count_error};
 use berth_types::{
-    JobDependency, JobId, NamedDependency, ValidationError, WorkflowJob, WorkflowSpec,
+    JobDependency, JobId, JobSpec, LauncherSpec, NamedDependency, ValidationError, WorkflowJob,
+    WorkflowSpec,
 };
 use serde_json::{Map, Value};
 
@@ -89,7 +90,7 @@ fn read_jobs(
         let merged = merge_shared_keys(&shared, job_keys, key);
         match merged.and_then(|value| read_job(&value, key, submitter)) {
             Ok(job) => {
-                bytes += job.spec.text_bytes();
+                bytes += job.spec.text_bytes() + launcher_bytes(&job.spec);
                 for dependency in &job.after {
                     bytes += dependency.name.len() + DEPENDENCY_OVERHEAD_BYTES;
                 }
@@ -122,6 +123,17 @@ fn read_jobs(
     } else {
         Err(errors)
     }
+}
+
+fn launcher_bytes(spec: &JobSpec) -> usize {
+    let of_roles = spec
+        .groups
+        .iter()
+        .filter_map(|group| group.role.as_ref()?.launcher.as_ref());
+    of_roles
+        .chain(spec.launcher.as_deref())
+        .map(LauncherSpec::text_bytes)
+        .sum()
 }
 
 /// Overlays a job's keys on the shared ones. Tables are merged key by key, but an empty table inherits nothing.

@@ -51,6 +51,11 @@ impl LauncherSpec {
         ]
     }
 
+    pub fn text_bytes(&self) -> usize {
+        let texts = self.scripts().into_iter().chain(&self.stripped_words);
+        texts.map(|text| text.len() + 1).sum()
+    }
+
     /// True if any script contains the variable's name.
     pub fn mentions(&self, variable: &str) -> bool {
         self.scripts()

@@ -16,15 +16,18 @@ use berth_proto::v1;
 use berth_replica::MAX_WORKFLOW_ERRORS;
 use berth_tls::LeafCert;
 use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, JobSpec, ValidationError, WorkflowSpec};
+use prost::Message;
+use tokio::sync::Semaphore;
 
-use super::{admission, submission};
+use super::{admission, file_limits, submission};
 use crate::shared::MasterContext;
 
 /// A UUIDv7 has its milliseconds above this many bits.
 const KEY_TIME_SHIFT: u32 = 80;
-/// The registry is searched once for each job of a file.
-const MAX_LAUNCHERS: usize = 32;
+/// Bounds the memory and the cores that reading takes, however many calls there are.
+static READ_SLOTS: Semaphore = Semaphore::const_new(2);
 
 type ReadResult<T> = Result<T, Vec<ValidationError>>;
 
@@ -63,7 +66,9 @@ pub(super) async fn submit(
     }
     let workflow = read_in_background(move || {
         let workflow = read_file(request, key)?;
-        Ok(v1::SubmitWorkflowRequest::new(key, &workflow))
+        let wire = v1::SubmitWorkflowRequest::new(key, &workflow);
+        file_limits::at_most("jobs", wire.encoded_len(), MAX_WORKFLOW_BYTES, "bytes")?;
+        Ok(wire)
     })
     .await?;
     Box::pin(submission::submit_workflow(shared, caller, workflow)).await
@@ -77,6 +82,7 @@ pub(super) async fn amend(
 ) -> Result<JobSpec, ApiError> {
     read_in_background(move || {
         let sent = request.submitter.unwrap_or_default();
+        file_limits::check_request(&sent, &request.overrides)?;
         let mut amended = with_context(&sent, key, &spec.user, &spec.name, |context| {
             jobfile::amend(&spec, &request.overrides, context)
         })?;
@@ -97,7 +103,13 @@ pub(super) async fn amend(
 async fn read_in_background<T: Send + 'static>(
     read: impl FnOnce() -> ReadResult<T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(read).await {
+    // The semaphore is never closed. The thread holds the slot, since it outlives a cancelled call.
+    let slot = READ_SLOTS.acquire().await;
+    let reading = tokio::task::spawn_blocking(move || {
+        let _slot = slot;
+        read()
+    });
+    match reading.await {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(mut errors)) => {
             errors.truncate(MAX_WORKFLOW_ERRORS);
@@ -113,12 +125,14 @@ async fn read_in_background<T: Send + 'static>(
 }
 
 fn read_file(request: v1::SubmitFileRequest, key: u128) -> ReadResult<WorkflowSpec> {
+    let sent = request.submitter.unwrap_or_default();
+    file_limits::check_request(&sent, &request.overrides)?;
     let bytes = request.text.as_bytes();
     let mut document = jobfile::parse(bytes, JobFileFormat::guess(bytes))?;
     for assignment in &request.overrides {
         jobfile::apply_override(&mut document, assignment).map_err(|error| vec![error])?;
     }
-    let sent = request.submitter.unwrap_or_default();
+    file_limits::check_document(&document, &sent)?;
     let name = match request.name.as_str() {
         "" => "job",
         name => name,
@@ -150,14 +164,6 @@ fn with_context<T>(
         return Err(vec![ValidationError::new(
             "submitter.directory",
             "not absolute",
-            hint,
-        )]);
-    }
-    if sent.launchers.len() > MAX_LAUNCHERS {
-        let hint = format!("at most {MAX_LAUNCHERS}");
-        return Err(vec![ValidationError::new(
-            "submitter.launchers",
-            "too many",
             hint,
         )]);
     }

@@ -108,3 +108,32 @@ async fn job_file_is_read_from_the_request_alone() {
     drop(jobs);
     master.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn job_file_neither_multiplies_nor_opens_the_masters_files() {
+    let (dir, master) = one_master().await;
+    master.wait_until_upgraded().await;
+    let mut jobs = master.jobs();
+    let launcher = dir.path().join("own.toml");
+    std::fs::write(&launcher, "about = 'x'").unwrap();
+    let tables: Vec<_> = (0..1_000).map(|n| format!("[jobs.j{n}]\n")).collect();
+    for (text, expected) in [
+        (
+            format!("command = 'a'\nlauncher = '{}'", launcher.display()),
+            "submitter.launchers",
+        ),
+        (
+            format!("command = '{}'\n{}", "a".repeat(20_000), tables.concat()),
+            "shared keys",
+        ),
+        (
+            format!("x-a: &a {}\ncommand: [*a, *a, *a, *a]", "a".repeat(20_000)),
+            "in one job",
+        ),
+    ] {
+        let error = expect_error(jobs.submit_file(job_file(1, &text))).await;
+        assert!(error.message.contains(expected), "{error:?}");
+    }
+    drop(jobs);
+    master.stop().await;
+}
