@@ -6,6 +6,7 @@ mod agents;
 mod attach;
 pub(crate) mod auth;
 pub(crate) mod backup;
+mod batch_scripts;
 mod batch_size;
 mod changes;
 mod checkpoint_sources;

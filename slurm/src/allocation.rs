@@ -13,12 +13,12 @@ use berth_proto::v1::change_job_request::{Change, Finish};
 use berth_slurm::environment::EnvMap;
 use berth_slurm::job::JobDraft;
 use berth_slurm::options::SlurmOptions;
+use berth_slurm::script_job::{dependencies, single_job_workflow};
 use berth_slurm::{SlurmError, error_messages, warnings};
 use berth_types::custom_resources::SCRATCH;
 use berth_types::slurm_env::{self, AllocationComponent, has_unresolvable_names};
 use berth_types::{
-    ApiError, AttemptPhase, Epoch, JobId, JobSpec, JobView, NamedDependency, StepExit, TaskPhase,
-    WorkflowJob, WorkflowSpec,
+    ApiError, AttemptPhase, Epoch, JobId, JobView, NamedDependency, StepExit, TaskPhase,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -40,34 +40,6 @@ pub(super) struct SlurmAllocation {
     pub(super) components: Vec<AllocationComponent>,
     /// The name of each worker's node.
     pub(super) node_names: Vec<String>,
-}
-
-pub(super) fn single_job_workflow(spec: JobSpec, after: Vec<NamedDependency>) -> WorkflowSpec {
-    WorkflowSpec {
-        name: String::new(),
-        jobs: vec![WorkflowJob {
-            key: String::new(),
-            spec: Arc::new(spec),
-            after,
-        }],
-    }
-}
-
-/// Returns the job's dependencies as names for the masters to resolve.
-pub(super) fn dependencies(draft: &JobDraft) -> Vec<NamedDependency> {
-    let mut after = Vec::new();
-    for (id, when) in &draft.dependencies {
-        let mut add = |name: String| after.push(NamedDependency { name, when: *when });
-        match &id.elements {
-            Some(indices) => {
-                for index in indices.iter() {
-                    add(format!("{}_{index}", id.job));
-                }
-            }
-            None => add(id.job.to_string()),
-        }
-    }
-    after
 }
 
 /// Drops `--tmp` if no node declares scratch space.

@@ -1,4 +1,4 @@
-//! Prepares a job's options for submission: reads node files and merges components.
+//! Prepares a job's options for submission: reads node files.
 
 use berth_slurm::options::SlurmOptions;
 
@@ -41,10 +41,4 @@ fn parse_nodefile(text: &str) -> Vec<&str> {
         }
     }
     nodes
-}
-
-/// Merges the options of all components. Those of earlier components take precedence.
-pub(super) fn job_wide_options(components: &[SlurmOptions]) -> SlurmOptions {
-    let last_to_first = components.iter().rev();
-    last_to_first.fold(SlurmOptions::default(), SlurmOptions::overridden_by)
 }

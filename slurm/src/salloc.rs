@@ -6,6 +6,7 @@ use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_slurm::commands::{ALLOCATION_VARIABLES, SALLOC};
 use berth_slurm::environment;
 use berth_slurm::options::SlurmOptions;
+use berth_slurm::script_job::job_wide_options;
 use berth_slurm::{job, values};
 use berth_types::{AllocationKind, StepExit};
 use rustix::process::{Pid, Signal, kill_process};
@@ -13,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::allocation::{self, SlurmAllocation};
 use super::host::CommandHost;
-use super::job_options::{job_wide_options, with_nodefile};
+use super::job_options::with_nodefile;
 use super::{SlurmResult, fail, parse_components};
 
 pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {

@@ -6,54 +6,25 @@ use std::sync::Arc;
 
 use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_client::{Client, lookup};
-use berth_job::jobfile::{self, JobFileFormat, keys::SHORT_FORM};
 use berth_proto::v1::Parcel;
-use berth_slurm::commands::{ALLOCATION_VARIABLES, SBATCH};
+use berth_slurm::commands::SBATCH;
 use berth_slurm::environment::{self, EnvMap};
-use berth_slurm::job::{self, JobDraft};
+use berth_slurm::job::JobDraft;
 use berth_slurm::options::SlurmOptions;
+use berth_slurm::script_job::{self, ScriptDirectives, ScriptDraft, ScriptError, job_wide_options};
 use berth_slurm::show::rows::SlurmRow;
 use berth_slurm::{SlurmError, script};
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::slurm_job::{LOGIN_VARIABLE, MAX_PAYLOAD_BYTES};
-use berth_types::{
-    AllocationKind, JobFilter, JobId, JobSpec, JobView, MILLI, NamedDependency, WorkflowSpec,
-};
+use berth_types::slurm_job::MAX_PAYLOAD_BYTES;
+use berth_types::{JobFilter, JobId, JobView, MILLI, NamedDependency, WorkflowSpec};
 
 use super::host::{CommandHost, parse_environ};
-use super::job_options::{job_wide_options, with_nodefile};
+use super::job_options::with_nodefile;
 use super::{EarlyExit, SlurmResult, allocation, fail, parse_components, print};
 use crate::context::GlobalArgs;
 use crate::failure::CliError;
-use crate::submitter::read_document;
+use crate::submitter::local_submitter;
 use crate::upload;
-
-const PBS_IGNORED_WARNING: &str = "#PBS and #BSUB lines are ignored in a script with #SBATCH lines";
-/// Group keys that `#BERTH` lines may set. They apply to every component.
-const GROUP_KEYS: [&str; 6] = [
-    "gpu_memory",
-    "node_labels",
-    "within",
-    "scratch",
-    "bandwidth",
-    "custom_resources",
-];
-/// Job-file keys that `#BERTH` lines may not set, because `#SBATCH` options decide them.
-const SBATCH_ONLY_KEYS: [&str; 13] = [
-    "name",
-    "user",
-    "work_dir",
-    "array",
-    "output",
-    "error",
-    "append",
-    "start_now",
-    "groups",
-    "jobs",
-    "launcher",
-    "allocation",
-    "if_unmet",
-];
 
 pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     let (explicit, mut command) = parse_components(&SBATCH, words)?;
@@ -139,8 +110,8 @@ pub fn workflow(
     })?;
     host.warn(&draft.warnings);
     host.warn(&draft.caveats);
-    after.extend(allocation::dependencies(&draft));
-    Ok(allocation::single_job_workflow(draft.spec, after))
+    after.extend(script_job::dependencies(&draft));
+    Ok(script_job::single_job_workflow(draft.spec, after))
 }
 
 /// Returns the job, the dependencies from its `#BERTH` lines, and the job-wide options.
@@ -151,50 +122,28 @@ fn draft_from_script(
     overrides: &[String],
     command: &[String],
 ) -> SlurmResult<(JobDraft, Vec<NamedDependency>, SlurmOptions)> {
-    let mut header = script::parse_header(&text)?;
-    let inherited = SBATCH.parse_env("SBATCH_", ALLOCATION_VARIABLES, &|name| host.env_var(name));
-    let ignores_pbs = header
-        .components
-        .iter()
-        .chain(explicit)
-        .chain([&inherited])
-        .any(|options| options.has("ignore-pbs"));
-    let mut has_untranslated_lines = false;
-    if !ignores_pbs {
-        has_untranslated_lines = !header.translate_pbs_lsf()?;
+    let mut directives = ScriptDirectives::read(&text, explicit, &|name| host.env_var(name))?;
+    for component in &mut directives.components {
+        *component = with_nodefile(std::mem::take(component))?;
     }
-
-    // The command line overrides the environment, which overrides the script.
-    let mut merged = Vec::new();
-    for index in 0..explicit.len().max(header.components.len()) {
-        let from_script = header.components.get(index).cloned().unwrap_or_default();
-        let from_args = explicit.get(index).cloned().unwrap_or_default();
-        let component = from_script
-            .overridden_by(&inherited)
-            .overridden_by(&from_args);
-        merged.push(with_nodefile(component)?);
-    }
-    let options = job_wide_options(&merged);
-    host.log_options(&merged);
+    let options = job_wide_options(&directives.components);
+    host.log_options(&directives.components);
 
     let caller = host.caller_context()?;
     let file = &command[0];
-    let (base, after) = base_spec(&header.berth_toml, overrides, file, &caller.directory)?;
-    let base_group = base.groups.first().cloned().unwrap_or_default();
-    let mut draft = job::build_draft(base, AllocationKind::Script, &merged, command, &caller)?;
-    if has_untranslated_lines {
-        draft.caveats.push(PBS_IGNORED_WARNING.to_owned());
-    }
-    // Apply the `GROUP_KEYS` to every component.
-    for group in &mut draft.spec.groups {
-        group.node_labels = base_group.node_labels.clone();
-        group.within = base_group.within;
-        group.resources.gpu_mem_bytes = base_group.resources.gpu_mem_bytes;
-        group.resources.counted = base_group
-            .resources
-            .counted
-            .elementwise_max(&group.resources.counted);
-    }
+    let submitter = local_submitter(file, "script".to_owned(), None, (&caller.directory).into());
+    let ScriptDraft { mut draft, after } =
+        match directives.draft(overrides, command, &caller, &submitter) {
+            Ok(drafted) => drafted,
+            Err(ScriptError::Options(error)) => return Err(error.into()),
+            Err(ScriptError::Keys(errors)) => {
+                return Err(CliError::JobFile {
+                    file: file.clone(),
+                    errors,
+                }
+                .into());
+            }
+        };
     let payload = Parcel {
         script: text.into(),
         env: exported_env(host, &options)?,
@@ -210,79 +159,9 @@ fn draft_from_script(
     Ok((draft, after, options))
 }
 
-/// Applies `#BERTH` lines and overrides to the defaults of a Slurm job.
-fn base_spec(
-    berth_toml: &str,
-    overrides: &[String],
-    file: &str,
-    directory: &str,
-) -> SlurmResult<(JobSpec, Vec<NamedDependency>)> {
-    let defaults = job::default_spec();
-    if berth_toml.trim().is_empty() && overrides.is_empty() {
-        return Ok((defaults, Vec::new()));
-    }
-    let invalid = |errors| CliError::JobFile {
-        file: file.to_owned(),
-        errors,
-    };
-    let mut document =
-        jobfile::parse(berth_toml.as_bytes(), JobFileFormat::Toml).map_err(invalid)?;
-    for assignment in overrides {
-        jobfile::apply_override(&mut document, assignment).map_err(|error| invalid(vec![error]))?;
-    }
-
-    let mut forbidden = SHORT_FORM
-        .iter()
-        .map(|key| key.name)
-        .filter(|name| !GROUP_KEYS.contains(name))
-        .chain(SBATCH_ONLY_KEYS);
-    if let Some(name) = forbidden.find(|name| document.has(&format!("/{name}"))) {
-        return fail(format!(
-            "#BERTH takes no `{name}`: a script says that with #SBATCH"
-        ));
-    }
-
-    let has_restarts = document.has("/restart/max_restarts");
-    let has_grace = document.has("/grace");
-    // These make the lines a complete job file. The script and its `#SBATCH` options replace them later.
-    let mut placeholders = vec!["command=true".to_owned(), "gpus=1".to_owned()];
-    let needs_time_option = document.has("/deadline") && !document.has("/time_limit");
-    if needs_time_option {
-        placeholders.push("time_limit=24h".to_owned());
-    }
-    let name_and_key = ("script".to_owned(), None);
-    let mut workflow = read_document(
-        document,
-        &placeholders,
-        file,
-        name_and_key,
-        directory.into(),
-    )?;
-    let job = workflow.jobs.remove(0);
-    let mut spec = Arc::unwrap_or_clone(job.spec);
-    // Keys that were not set get the defaults of a Slurm job, not those of a job file.
-    if !has_restarts {
-        spec.restart.max_restarts = defaults.restart.max_restarts;
-    }
-    if needs_time_option {
-        spec.time_limit_ms = defaults.time_limit_ms;
-    }
-    if !has_grace {
-        spec.grace_ms = defaults.grace_ms;
-    }
-    spec.restart.standby = spec.restart.standby.or(defaults.restart.standby);
-    spec.restart.cure_slow = spec.restart.cure_slow.or(defaults.restart.cure_slow);
-    Ok((spec, job.after))
-}
-
 fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMap> {
-    let mut caller_env = host.env.clone();
-    environment::remove_parent_job_variables(&mut caller_env);
-    let export_file = options.get("export-file");
-    // With `--export-file`, the caller's own variables are exported only on request.
-    let default = if export_file.is_some() { "NIL" } else { "" };
-    let mut env = environment::exported(options.get("export").unwrap_or(default), &caller_env);
-    if let Some(name) = export_file {
+    let mut from_file = EnvMap::new();
+    if let Some(name) = options.get("export-file") {
         // A number is an open file descriptor.
         let file = if name.parse::<u32>().is_ok() {
             format!("/dev/fd/{name}")
@@ -292,19 +171,10 @@ fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMa
         let bytes = std::fs::File::open(file)
             .and_then(read_limited)
             .map_err(|_| SlurmError::new(format!("Could not open user environment file {name}")))?;
-        env.extend(parse_environ(&bytes));
+        from_file = parse_environ(&bytes);
     }
-    // `srun` in the script takes this as its default `--export`.
-    if let Some(list) = options.get("export")
-        && !environment::exported_names(list).is_empty()
-    {
-        env.insert("SLURM_EXPORT_ENV".to_owned(), list.to_owned());
-    }
-    if environment::loads_login_env(options) {
-        env.insert(LOGIN_VARIABLE.to_owned(), "1".to_owned());
-    }
+    let mut env = environment::for_script(options, host.env.clone(), from_file);
     super::rlimits::propagate(options, &mut env)?;
-    env.extend(environment::step_variables(options));
     Ok(env)
 }
 

@@ -150,6 +150,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "berth-api",
             "berth-accounts",
             "berth-job",
+            "berth-slurm",
             "berth-template",
             "berth-state",
             "berth-planner",

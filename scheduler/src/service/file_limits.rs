@@ -7,7 +7,7 @@ use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use prost::Message;
 
 /// Well above the text that a valid job can have.
-pub(super) const MAX_JOB_BYTES: usize = 64 << 10;
+const MAX_JOB_BYTES: usize = 64 << 10;
 const MAX_PATH_BYTES: usize = 4_096;
 const MAX_LAUNCHERS: usize = 32;
 const MAX_OVERRIDES: usize = 256;

@@ -21,7 +21,7 @@ use berth_types::{ApiError, ErrorKind, JobSpec, ValidationError, WorkflowSpec};
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use super::{admission, file_limits, submission};
+use super::{admission, batch_scripts, file_limits, submission};
 use crate::shared::MasterContext;
 
 /// A UUIDv7 has its milliseconds above this many bits.
@@ -29,7 +29,12 @@ const KEY_TIME_SHIFT: u32 = 80;
 /// Bounds the memory and the cores that reading takes, however many calls there are.
 static READ_SLOTS: Semaphore = Semaphore::const_new(2);
 
-type ReadResult<T> = Result<T, Vec<ValidationError>>;
+pub(super) type ReadResult<T> = Result<T, Vec<ValidationError>>;
+
+pub(super) struct FileJobs {
+    pub(super) workflow: WorkflowSpec,
+    pub(super) warnings: Vec<String>,
+}
 
 /// Presents a request's launchers as the only files, in whichever directory they are sought.
 struct SentLaunchers<'a>(&'a BTreeMap<String, String>);
@@ -64,14 +69,19 @@ pub(super) async fn submit(
     if let Some(leaf) = caller {
         request.user.clone_from(&leaf.identity.name);
     }
-    let workflow = read_in_background(move || {
-        let workflow = read_file(request, key)?;
+    let (workflow, mut warnings) = read_in_background(move || {
+        let FileJobs { workflow, warnings } = read_file(request, key)?;
         let wire = v1::SubmitWorkflowRequest::new(key, &workflow);
         file_limits::at_most("jobs", wire.encoded_len(), MAX_WORKFLOW_BYTES, "bytes")?;
-        Ok(wire)
+        Ok((wire, warnings))
     })
     .await?;
-    Box::pin(submission::submit_workflow(shared, caller, workflow)).await
+    let mut response = Box::pin(submission::submit_workflow(shared, caller, workflow)).await?;
+    if !response.warning.is_empty() {
+        warnings.push(response.warning);
+    }
+    response.warning = warnings.join("; ");
+    Ok(response)
 }
 
 /// Applies the overrides of a `Jobs.Requeue` call.
@@ -124,23 +134,29 @@ async fn read_in_background<T: Send + 'static>(
     }
 }
 
-fn read_file(request: v1::SubmitFileRequest, key: u128) -> ReadResult<WorkflowSpec> {
-    let sent = request.submitter.unwrap_or_default();
+fn read_file(mut request: v1::SubmitFileRequest, key: u128) -> ReadResult<FileJobs> {
+    let sent = request.submitter.take().unwrap_or_default();
     file_limits::check_request(&sent, &request.overrides)?;
-    let bytes = request.text.as_bytes();
-    let mut document = jobfile::parse(bytes, JobFileFormat::guess(bytes))?;
-    for assignment in &request.overrides {
-        jobfile::apply_override(&mut document, assignment).map_err(|error| vec![error])?;
-    }
-    file_limits::check_document(&document, &sent)?;
     let name = match request.name.as_str() {
         "" => "job",
         name => name,
     };
-    let mut workflow = with_context(&sent, key, &request.user, name, |context| {
-        jobfile::read_all(&document, &context)
+    let mut file = with_context(&sent, key, &request.user, name, |context| {
+        let bytes = request.text.as_bytes();
+        if bytes.starts_with(b"#!") {
+            return batch_scripts::read(&request, &sent.env, &context);
+        }
+        let mut document = jobfile::parse(bytes, JobFileFormat::guess(bytes))?;
+        for assignment in &request.overrides {
+            jobfile::apply_override(&mut document, assignment).map_err(|error| vec![error])?;
+        }
+        file_limits::check_document(&document, &sent)?;
+        Ok(FileJobs {
+            workflow: jobfile::read_all(&document, &context)?,
+            warnings: Vec::new(),
+        })
     })?;
-    for job in &mut workflow.jobs {
+    for job in &mut file.workflow.jobs {
         let spec = Arc::make_mut(&mut job.spec);
         if spec.work_dir.is_empty() && !sent.directory.is_empty() {
             let origin = Arc::make_mut(spec.origin.get_or_insert_default());
@@ -149,7 +165,7 @@ fn read_file(request: v1::SubmitFileRequest, key: u128) -> ReadResult<WorkflowSp
         set_upload(spec, &sent.uploads)?;
         set_build_archive(spec, &sent.uploads)?;
     }
-    Ok(workflow)
+    Ok(file)
 }
 
 fn with_context<T>(

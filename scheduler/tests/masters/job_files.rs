@@ -137,3 +137,35 @@ async fn job_file_neither_multiplies_nor_opens_the_masters_files() {
     drop(jobs);
     master.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_script_is_read_as_by_sbatch() {
+    let (_dir, master) = one_master().await;
+    master.wait_until_upgraded().await;
+    let mut jobs = master.jobs();
+    let file = job_file(
+        1,
+        "#!/bin/sh\n#SBATCH -J fit -t 5 --begin=now+60\n#BERTH grace = '7s'\ntrue\n",
+    );
+    let first = ok(jobs.submit_file(file.clone())).await;
+    let spec = job(&mut jobs, first.jobs[0]).await.spec;
+    assert_eq!(
+        (spec.name.as_str(), spec.time_limit_ms, spec.grace_ms),
+        ("fit", 300_000, 7_000)
+    );
+    assert!(spec.batch.is_some());
+    assert!(ok(jobs.submit_file(file)).await.duplicate);
+
+    for option in [
+        "--nodefile=hosts",
+        "--exclude=./hosts",
+        "--export-file=vars",
+        "--propagate=STACK",
+    ] {
+        let file = job_file(2, &format!("#!/bin/sh\n#SBATCH {option}\n"));
+        let error = expect_error(jobs.submit_file(file)).await;
+        assert!(error.message.contains("submitting host"), "{error:?}");
+    }
+    drop(jobs);
+    master.stop().await;
+}

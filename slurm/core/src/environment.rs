@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::slurm_job::LOGIN_VARIABLE;
+
 use crate::options::SlurmOptions;
 use crate::step;
 
@@ -34,6 +36,27 @@ pub fn exported(export: &str, caller_env: &EnvMap) -> EnvMap {
     for (name, value) in items.iter().filter_map(|item| item.split_once('=')) {
         env.insert(name.to_owned(), value.to_owned());
     }
+    env
+}
+
+/// The environment of a batch script. `from_file` has the variables of `--export-file`.
+pub fn for_script(options: &SlurmOptions, mut caller_env: EnvMap, from_file: EnvMap) -> EnvMap {
+    remove_parent_job_variables(&mut caller_env);
+    let export_file = options.get("export-file");
+    // With `--export-file`, the caller's own variables are exported only on request.
+    let default = if export_file.is_some() { "NIL" } else { "" };
+    let mut env = exported(options.get("export").unwrap_or(default), &caller_env);
+    env.extend(from_file);
+    // `srun` in the script takes this as its default `--export`.
+    if let Some(list) = options.get("export")
+        && !exported_names(list).is_empty()
+    {
+        env.insert("SLURM_EXPORT_ENV".to_owned(), list.to_owned());
+    }
+    if loads_login_env(options) {
+        env.insert(LOGIN_VARIABLE.to_owned(), "1".to_owned());
+    }
+    env.extend(step_variables(options));
     env
 }
 

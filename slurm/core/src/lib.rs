@@ -18,6 +18,7 @@ pub mod options;
 pub mod partition;
 mod pbs_lsf;
 pub mod script;
+pub mod script_job;
 pub mod settings;
 pub mod show;
 pub mod signal;

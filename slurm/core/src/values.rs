@@ -128,10 +128,14 @@ pub fn signal_text(number: u32) -> String {
 
 /// Expands host lists such as `n[1-3],m`, which may also be separated by spaces.
 pub fn nodes(text: &str) -> Option<Vec<String>> {
-    let lists = text
-        .split_whitespace()
-        .map(|list| expand_hostlist(list.trim_matches(',')));
-    Some(lists.collect::<Option<Vec<_>>>()?.concat())
+    let mut names = Vec::new();
+    for list in text.split_whitespace() {
+        names.extend(expand_hostlist(list.trim_matches(','))?);
+        if names.len() > MAX_NODES {
+            return None;
+        }
+    }
+    Some(names)
 }
 
 /// Expands a host list in Slurm's order: the last range of a name varies fastest, then the first, the second and so on.
