@@ -11,7 +11,7 @@ REASON_SOURCES = (
 )
 #: These have flags and the codes of clouds, which look like reasons.
 NO_REASONS = ("scheduler/src/main.rs", "scheduler/src/provider/")
-REASON = r'"((?!BERTH_|CARGO_|AWS_|[CG]PU")[A-Z]{2,}(?:_[A-Z0-9]+)*)"'
+REASON = r'"((?!BERTH_|CARGO_|AWS_|[CG]PU"|HOME"|TZ")[A-Z]{2,}(?:_[A-Z0-9]+)*)"'
 KIND_SOURCES = ("scheduler/state/src/apply", "scheduler/state/src/records/event.rs", "proto/types/src/durable.rs", "proto/types/src/job.rs")
 #: Paths of invalid fields look like kinds.
 KIND = r'"((?!spec\.|load\.|checkpoint\.)[a-z]+\.[a-z_]+)"'
