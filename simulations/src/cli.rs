@@ -41,7 +41,7 @@ pub enum Command {
     ///
     /// Exit codes: 0 if every run finishes, 1 if one fails, 130 after Ctrl-C (the report covers the finished runs).
     Compare(CompareOptions),
-    /// Report Berth's gains over first come, first served, with plots.
+    /// Report Berth's gains over first come, first served or another baseline, with plots.
     Gains(GainsOptions),
     /// Replay a backup's job history under another policy or on another cluster.
     Replay(ReplayOptions),

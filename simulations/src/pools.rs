@@ -3,14 +3,14 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::ensure;
-use berth_world::workload_sim::{SimOffering, WorkloadTrace};
+use berth_world::workload_sim::SimOffering;
 use clap::Args;
 use comfy_table::Table;
 use serde::Serialize;
 
+use crate::experiment::period::TracePeriod;
 use crate::experiment::run::print_notes;
 use crate::experiment::workload::policy_by_name;
 use crate::experiment::{PreparedWorkload, RunReport, WorkloadOptions, measure};
@@ -27,12 +27,9 @@ pub struct PoolsOptions {
     /// The policy that places jobs, without `autoscale+`.
     #[arg(long, value_name = "NAME", default_value = "learned")]
     pub policy: String,
-    /// Leave out the jobs that arrive earlier than this.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
-    pub from: Duration,
-    /// Leave out the jobs that arrive at this time or later.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub until: Option<Duration>,
+    /// The part of the trace to run.
+    #[command(flatten)]
+    pub period: TracePeriod,
     /// Random seed. The same seed gives the same runs.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
@@ -42,7 +39,7 @@ pub struct PoolsOptions {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PoolSetup {
+pub(crate) enum PoolSetup {
     /// Every pool always has its `max_nodes`, at the on-demand price.
     Fixed,
     /// `autoscale+` with its defaults, which sees no zones, spot or deadlines.
@@ -60,7 +57,7 @@ impl PoolSetup {
         }
     }
 
-    fn adapt(self, mut workload: PreparedWorkload) -> PreparedWorkload {
+    pub(crate) fn adapt(self, mut workload: PreparedWorkload) -> PreparedWorkload {
         if self == Self::Spot {
             return workload;
         }
@@ -141,25 +138,8 @@ fn open_workload(options: &PoolsOptions) -> anyhow::Result<PreparedWorkload> {
         workload.config.cluster.has_offerings(),
         "--cluster: no pool has zones; hint: add [[pools.zones]] (docs/reference/workloads.md)"
     );
-    cut_trace(Arc::make_mut(&mut workload.config.trace), options)?;
-    // These cover the whole trace.
-    workload.recorded_waits = None;
+    options.period.apply(&mut workload)?;
     Ok(workload)
-}
-
-fn cut_trace(trace: &mut WorkloadTrace, options: &PoolsOptions) -> anyhow::Result<()> {
-    let period = options.from..options.until.unwrap_or(Duration::MAX);
-    trace
-        .jobs
-        .retain(|job| period.contains(&Duration::from_millis(job.submit_ms)));
-    ensure!(
-        !trace.jobs.is_empty(),
-        "no job arrives between --from and --until; hint: both count from the start of the trace"
-    );
-    for job in &mut trace.jobs {
-        job.submit_ms -= options.from.as_millis() as u64;
-    }
-    Ok(())
 }
 
 fn table(reports: &[SetupReport]) -> Table {

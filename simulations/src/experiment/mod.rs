@@ -8,6 +8,7 @@ pub mod bounds;
 pub mod costs;
 pub mod lending;
 pub mod measure;
+pub mod period;
 pub mod rentals;
 pub mod replay;
 pub mod report;

@@ -1,4 +1,4 @@
-//! `berth-sim gains`: measures Berth's gains over first come, first served, and compares them with those claimed for
+//! `berth-sim gains`: measures Berth's gains over a baseline scheduler, and compares them with those claimed for
 //! optimised training pipelines.
 //!
 //! `trials` defines the runs, `search` models a hyperparameter search, `limit` finds the highest load and the fewest
@@ -16,6 +16,7 @@ use anyhow::Context;
 use clap::Args;
 
 use crate::experiment::WorkloadOptions;
+use crate::experiment::period::TracePeriod;
 use crate::output;
 use crate::runner::ExperimentRunner;
 use limit::{StressAxis, TOLERANCE};
@@ -31,6 +32,13 @@ pub struct GainsOptions {
     /// What runs on what.
     #[command(flatten)]
     pub workload: WorkloadOptions,
+    /// The part of the trace to run.
+    #[command(flatten)]
+    pub period: TracePeriod,
+    /// The baseline's policy, such as `easy++`. It runs as published, without the scheduling guarantees unless pools have zones.
+    /// The default is `fifo` with the guarantees.
+    #[arg(long, value_name = "NAME")]
+    pub baseline: Option<String>,
     /// The policy to evaluate. Lending of idle GPUs is added to it.
     #[arg(long, default_value = "learned")]
     pub policy: String,
@@ -62,10 +70,17 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<()> {
     // The baseline's completion time sets the bound against which both schedulers are then stressed.
     let baseline_hours = runs[&GainsTrial::Recorded(ComparedScheduler::Plain)]
         .mean_completion_hours
-        .context("some jobs never end under fifo; hint: --skip-oversized, or another --cluster")?;
+        .context(
+            "some jobs never end under the baseline; hint: --skip-oversized, or another --cluster",
+        )?;
     let max_hours = TOLERANCE * baseline_hours;
-    let searches = [ComparedScheduler::Berth, ComparedScheduler::Plain]
-        .map(|side| [(side, StressAxis::Load), (side, StressAxis::Nodes)]);
+    let mut searches = Vec::new();
+    for side in [ComparedScheduler::Berth, ComparedScheduler::Plain] {
+        searches.push((side, StressAxis::Load));
+        if !bench.rents_nodes() {
+            searches.push((side, StressAxis::Nodes));
+        }
+    }
     let search = |(side, axis): (ComparedScheduler, StressAxis)| {
         axis.find_limit(side, max_hours, |trial| {
             Ok(bench
@@ -73,7 +88,7 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<()> {
                 .mean_completion_hours)
         })
     };
-    let limits = runner.run_keyed(searches.as_flattened(), search)?;
+    let limits = runner.run_keyed(&searches, search)?;
 
     let table = report::write(&bench, &runs, &limits)?;
     let mut out = std::io::stdout().lock();

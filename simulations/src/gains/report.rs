@@ -67,7 +67,11 @@ fn reduction(plain: Option<f64>, berth: Option<f64>) -> Option<f64> {
     Some(100.0 * (1.0 - berth? / plain?))
 }
 
-fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedGain> {
+fn workload_gains(
+    bench: &GainsBench<'_>,
+    results: &TrialResults,
+    limits: &StressLimits,
+) -> Vec<ClaimedGain> {
     let plain = results[&GainsTrial::Recorded(Plain)];
     let berth = results[&GainsTrial::Recorded(Berth)];
     let limit = |scheduler, axis| limits[&(scheduler, axis)].percent.map(f64::from);
@@ -76,6 +80,21 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
     let (_, min_nodes) = StressAxis::Nodes.range();
     let utilisation_gain =
         (plain.utilisation > 0.0).then(|| 100.0 * (berth.utilisation / plain.utilisation - 1.0));
+    let (resource_gain, resource_definition) = if bench.rents_nodes() {
+        // Jobs that never end would look like a saving.
+        let node_hours = berth.mean_completion_hours.and(Some(berth.node_hours));
+        let definition = "Node-hours in the runs that measure latency, whatever their price.";
+        (
+            reduction(Some(plain.node_hours), node_hours),
+            definition.to_owned(),
+        )
+    } else {
+        let definition = format!(
+            "The fewest nodes that meet the same bound on completion time, searched down to {min_nodes} % of the cluster. \
+             The gains in resources, throughput and latency are alternatives, and do not add up."
+        );
+        (reduction_at(StressAxis::Nodes), definition)
+    };
     vec![
         ClaimedGain::percent(
             "43 % more throughput",
@@ -96,17 +115,15 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
         ClaimedGain::percent(
             "35 % fewer resources",
             35.0,
-            reduction_at(StressAxis::Nodes),
-            &format!(
-                "The fewest nodes that meet the same bound on completion time, searched down to {min_nodes} % of the cluster. \
-                 The gains in resources, throughput and latency are alternatives, and do not add up."
-            ),
+            resource_gain,
+            &resource_definition,
         ),
         ClaimedGain::percent(
             "40 to 70 % more utilisation",
             40.0,
             utilisation_gain,
-            "Share of all GPUs allocated to jobs, including borrowed GPUs, from the first arrival to the last.",
+            "Share of all GPUs allocated to jobs, including borrowed GPUs, from the first arrival to the last. With rented \
+             nodes, the share of the GPUs in service, until the last job ends.",
         ),
     ]
 }
@@ -196,10 +213,10 @@ fn describe_setup(bench: &GainsBench<'_>) -> String {
     });
     let changes = options.resizing.changes.to_possible_value();
     format!(
-        "## What is simulated\n\nEverything: {jobs} recorded jobs over {span_days:.1} days on {gpus} GPUs, run through Berth's own state machine \
+        "## What is simulated\n\nEverything: {jobs} recorded jobs over {span_days:.1} days on up to {gpus} GPUs, run through Berth's own state machine \
          and planner. Nothing here has run on a GPU. Only the costs of standby restarts and in-place resizes were measured on real \
          processes, on CPUs (`make restarts`).\n\n\
-         - Plain (the baseline): first come, first served with backfill, fixed job sizes \
+         - Plain (the baseline): `{baseline}` with fixed job sizes \
          and restarts from periodic checkpoints. Services get a static partition, sized in hindsight to miss 1 % of requests. The \
          baseline also detects slow GPUs.\n\
          - Berth: `{policy}` with GPU lending, `--changes {changes}`, and autoscaled services. {growing} % of the \
@@ -209,7 +226,12 @@ fn describe_setup(bench: &GainsBench<'_>) -> String {
          is one random sample of them, with seed {seed}.\n",
         jobs = config.trace.jobs.len(),
         span_days = days(bench.span_ms.end - bench.span_ms.start),
-        gpus = config.cluster.milligpu() / 1_000,
+        gpus = config
+            .cluster
+            .all_nodes()
+            .map(|node| node.gpus.len())
+            .sum::<usize>(),
+        baseline = bench.baseline_policy,
         policy = bench.options.policy,
         changes = changes.as_ref().map_or("", |value| value.get_name()),
         growing = options.resizing.growing,
@@ -253,7 +275,7 @@ fn comparison_table(results: &TrialResults) -> String {
     text
 }
 
-fn draw_plots(results: &TrialResults, limits: &StressLimits) -> anyhow::Result<[SvgPlot; 3]> {
+fn draw_plots(results: &TrialResults, limits: &StressLimits) -> anyhow::Result<Vec<SvgPlot>> {
     let curves = |axis| {
         [Plain, Berth].map(|scheduler| {
             (
@@ -262,8 +284,6 @@ fn draw_plots(results: &TrialResults, limits: &StressLimits) -> anyhow::Result<[
             )
         })
     };
-    let load = curves(StressAxis::Load);
-    let nodes = curves(StressAxis::Nodes);
     let speeds = [Plain, Berth].map(|scheduler| {
         let points = GANG_NODES
             .iter()
@@ -277,29 +297,30 @@ fn draw_plots(results: &TrialResults, limits: &StressLimits) -> anyhow::Result<[
             svg: line_chart(title, x_label, y_label, curves)?,
         })
     };
-    Ok([
-        draw(
-            "load",
-            "Mean completion time when jobs arrive faster",
-            "% of the recorded rate",
-            "hours",
-            &load,
-        )?,
-        draw(
+    let mut plots = vec![draw(
+        "load",
+        "Mean completion time when jobs arrive faster",
+        "% of the recorded rate",
+        "hours",
+        &curves(StressAxis::Load),
+    )?];
+    if limits.contains_key(&(Plain, StressAxis::Nodes)) {
+        plots.push(draw(
             "nodes",
             "Mean completion time with fewer nodes",
             "% of the nodes",
             "hours",
-            &nodes,
-        )?,
-        draw(
-            "speed",
-            "Speed of one job, with assumed scaling",
-            "nodes",
-            "speedup over one node",
-            &speeds,
-        )?,
-    ])
+            &curves(StressAxis::Nodes),
+        )?);
+    }
+    plots.push(draw(
+        "speed",
+        "Speed of one job, with assumed scaling",
+        "nodes",
+        "speedup over one node",
+        &speeds,
+    )?);
+    Ok(plots)
 }
 
 /// Writes the report and its plots. Returns the table.
@@ -308,14 +329,16 @@ pub(super) fn write(
     results: &TrialResults,
     limits: &StressLimits,
 ) -> anyhow::Result<String> {
-    let mut gains = workload_gains(results, limits);
+    let mut gains = workload_gains(bench, results, limits);
     gains.extend(search_gains(results));
     gains.extend(scaling_gains(results));
     let rows: String = gains.iter().map(ClaimedGain::row).collect();
     let header = markdown_header(&["claim", "simulated", "verdict"]);
     let table = format!("{header}{rows}\n{}", comparison_table(results));
-    let mut text =
-        format!("# Berth against first come, first served\n\n{table}\n## Definitions\n\n");
+    let mut text = format!(
+        "# Berth against `{}`\n\n{table}\n## Definitions\n\n",
+        bench.baseline_policy
+    );
     for gain in &gains {
         text += &format!("- **{}.** {}\n", gain.claim, gain.definition);
     }

@@ -3,11 +3,11 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use berth_types::{FinalOutcome, GroupSpec, JobSpec, MILLI, TimeClass};
 use berth_world::workload_sim::{
-    JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, RestartMechanism, SimJobOutcome,
-    SimOutcome, SimProgress, SimSettings, TraceJob,
+    GuaranteeMode, JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, RestartMechanism,
+    SimJobOutcome, SimOutcome, SimProgress, SimSettings, TraceJob,
 };
 
 use super::GainsOptions;
@@ -15,8 +15,10 @@ use super::search::{EarlyStopping, worker_busy_ms};
 use crate::compare::colocation::{ColocatedServices, ReplicaMode, ServiceUsage, is_replica};
 use crate::experiment::lending::LEND_PREFIX;
 use crate::experiment::run::print_notes;
+use crate::experiment::workload::policy_by_name;
 use crate::experiment::{PreparedWorkload, measure};
 use crate::output::InterruptFlag;
+use crate::pools::PoolSetup;
 use crate::synthetic::worker_group;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -31,7 +33,7 @@ const SEARCH_USER: &str = "berth-search";
 /// After the last arrival, a run may last this multiple of the arrival period plus the longest job.
 const MAX_OVERRUN_FACTOR: u64 = 10;
 
-/// `Plain` is the first-come, first-served baseline.
+/// `Plain` is the baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ComparedScheduler {
     Plain,
@@ -82,7 +84,9 @@ pub(super) struct TrialResult {
     /// Time to complete a whole hyperparameter search; `None` unless all have ended.
     pub(super) mean_search_hours: Option<f64>,
     /// Share of all GPUs allocated to jobs during the arrival period. Measured only for [`GainsTrial::Recorded`].
+    /// With rented nodes, it is the share of those in service during the whole run.
     pub(super) utilisation: f64,
+    pub(super) node_hours: f64,
     pub(super) gpu_hours_of_jobs: f64,
     /// The part of `gpu_hours_of_jobs` that was not productive.
     pub(super) gpu_hours_lost: f64,
@@ -93,6 +97,7 @@ pub(super) struct TrialResult {
 pub(super) struct GainsBench<'o> {
     pub(super) options: &'o GainsOptions,
     pub(super) workload: PreparedWorkload,
+    pub(super) baseline_policy: String,
     services: Option<ColocatedServices>,
     /// The period in which jobs arrive.
     pub(super) span_ms: Range<u64>,
@@ -103,8 +108,16 @@ pub(super) struct GainsBench<'o> {
 impl<'o> GainsBench<'o> {
     pub(super) fn open(options: &'o GainsOptions) -> anyhow::Result<Self> {
         let mut workload = PreparedWorkload::open(&options.workload, "fifo")?;
+        options.period.apply(&mut workload)?;
+        let mut baseline_policy = options.baseline.as_deref().unwrap_or("fifo").to_owned();
+        if workload.config.cluster.has_offerings()
+            && !berth_baselines::sizes_pools(&baseline_policy)
+        {
+            baseline_policy.insert_str(0, "autoscale+");
+        }
         // Reject an unknown policy before any trial runs.
         workload.policy(&options.policy)?;
+        policy_by_name(&baseline_policy).context("--baseline")?;
         print_notes(&workload.notes)?;
         let services =
             ColocatedServices::open(&options.service, options.service_replicas, &workload)?;
@@ -139,10 +152,16 @@ impl<'o> GainsBench<'o> {
         Ok(Self {
             options,
             workload,
+            baseline_policy,
             services,
             span_ms: first_ms..last_ms,
             assumed_faults,
         })
+    }
+
+    /// Whether pools have zones, so that both schedulers rent nodes as jobs need them.
+    pub(super) fn rents_nodes(&self) -> bool {
+        self.workload.config.cluster.has_offerings()
     }
 
     /// Runs a trial. Gives up once the mean pending time exceeds `max_hours`, because overload is slow to simulate.
@@ -155,7 +174,14 @@ impl<'o> GainsBench<'o> {
         let mut workload = self.workload.clone();
         self.configure(&mut workload.config, trial);
         let mut policy = match trial.side() {
-            ComparedScheduler::Plain => workload.policy("fifo")?,
+            ComparedScheduler::Plain => {
+                if self.rents_nodes() {
+                    workload = PoolSetup::OnDemand.adapt(workload);
+                } else if self.options.baseline.is_some() {
+                    workload.config.guarantees = GuaranteeMode::Off;
+                }
+                workload.policy(&self.baseline_policy)?
+            }
             ComparedScheduler::Berth => workload.policy(&self.options.policy)?,
         };
 
@@ -259,7 +285,7 @@ impl<'o> GainsBench<'o> {
             }
             GainsTrial::Gang(_, nodes) => {
                 let cluster = &self.workload.config.cluster;
-                let max_gpus = cluster.nodes.iter().map(|node| node.gpus.len()).max();
+                let max_gpus = cluster.all_nodes().map(|node| node.gpus.len()).max();
                 let group = worker_group("replayed", nodes, max_gpus.unwrap_or(1) as u32 * MILLI);
                 jobs = vec![self.added_job(0, start, group, GANG_DAYS * DAY_MS)];
             }
@@ -302,12 +328,16 @@ impl<'o> GainsBench<'o> {
                 batch_jobs().flat_map(|(job, _)| classes().map(|class| hours(job.ledger[class])));
             parts.sum::<f64>() / f64::from(MILLI)
         };
+        let utilisation = if self.rents_nodes() {
+            gpu_hours(|_| true) * f64::from(MILLI) / hours(outcome.capacity.max(1))
+        } else {
+            allocated.sum::<f64>() / hours(end - start) / workload.config.cluster.milligpu() as f64
+        };
         TrialResult {
             mean_completion_hours: total.map(|total| total / batch_jobs().count() as f64),
             mean_search_hours: searches.map(|total| total / SEARCHES as f64),
-            utilisation: allocated.sum::<f64>()
-                / hours(end - start)
-                / workload.config.cluster.milligpu() as f64,
+            utilisation,
+            node_hours: hours(outcome.nodes.iter().map(|pool| pool.node_ms).sum()),
             gpu_hours_of_jobs: gpu_hours(|_| true),
             gpu_hours_lost: gpu_hours(|class| class != TimeClass::Productive),
             services: self
