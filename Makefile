@@ -21,7 +21,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: train test-distributions test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: benchmarks train test-distributions test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: api-reference api-check api-breaking
@@ -101,6 +101,9 @@ soak: prerequisites ## property tests and the chaos simulation with a new seed; 
 
 frameworks: prerequisites ## run real training frameworks on several agents and print the results; installs several gigabytes
 	@$(CARGO) xtask frameworks
+
+benchmarks: prerequisites ## measure the tables and the chart of docs/benchmarks.md; SECTIONS="..."; needs root, micromamba, BERTH_TRACES
+	@$(PYTHON) tests/benchmarks/run.py $(SECTIONS)
 
 bench-against: prerequisites ## compare speed and memory with COMMIT=..., in alternating runs; ROUNDS=5
 	@test -n "$(COMMIT)" || { echo "error: no commit to compare with. hint: make bench-against COMMIT=HEAD~1" >&2; exit 1; }
@@ -184,7 +187,7 @@ packages: prerequisites ## build packages for glibc 2.28 and later into target/d
 lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
 	@# berth.v1 needs its stubs, so tests/api checks its types.
-	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /berth/v1/ sdk/python/berth deploy/image/build tests/tiers/suites.py tests/tiers/parallel.py
+	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /berth/v1/ sdk/python/berth deploy/image/build tests/tiers/suites.py tests/tiers/parallel.py tests/benchmarks
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
@@ -224,6 +227,7 @@ demo-check: prerequisites $(STAMP) ## the demo's training job by itself: kill, r
 
 tiers-test:
 	@$(PYTHON) -m unittest discover --start-directory tests/tiers
+	@$(PYTHON) -m unittest discover --start-directory tests/benchmarks
 
 python-tests:
 	@$(MAKE) --jobs --keep-going --output-sync sdk-test demo-check tiers-test
