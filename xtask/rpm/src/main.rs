@@ -2,6 +2,11 @@
 //!
 //! Both formats thus share one list of files and one set of maintainer scripts, and the build host needs no `rpmbuild`.
 
+#![allow(
+    clippy::print_stdout,
+    reason = "it prints the files that it has written"
+)]
+
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::path::{Path, PathBuf};

@@ -82,6 +82,7 @@ impl Leader<'_> {
             | TaskEvent::HostLoad(_)
             | TaskEvent::CopyStore(_)
             | TaskEvent::CopyFailed { .. }
+            | TaskEvent::Builds(_)
             | TaskEvent::OutputProgress(_) => true,
         });
     }
