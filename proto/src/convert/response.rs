@@ -55,9 +55,9 @@ impl v1::Done {
 
     /// Sets a resource whose proto file imports that of `Done`, and which therefore cannot have a typed field.
     pub fn pack(&mut self, message_name: &str, resource: &impl Message) {
-        self.resource = Some(prost_types::Any {
+        self.resource = Some(v1::PackedResource {
             type_url: format!("type.googleapis.com/berth.v1.{message_name}"),
-            value: resource.encode_to_vec(),
+            value: resource.encode_to_vec().into(),
         });
     }
 }
