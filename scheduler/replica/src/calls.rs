@@ -398,9 +398,9 @@ impl Leader<'_> {
     }
 
     fn queue_call(&mut self, command: Command, mut call: PendingCall, out: &mut Vec<Effect>) {
-        let bytes = codec::command_bytes(&command);
+        let bytes = codec::encode_command(&command);
         let max_bytes = max_call_bytes(&command);
-        if bytes > max_bytes {
+        if bytes.len() > max_bytes {
             let error = ApiError::new(
                 ErrorKind::InvalidArgument,
                 "REQUEST_TOO_LARGE",

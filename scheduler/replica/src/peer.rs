@@ -5,7 +5,7 @@ use std::sync::Arc;
 use berth_api::{Request, Response};
 use berth_codec::RecordLayout;
 use berth_types::JobSpec;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use thiserror::Error;
 
 /// A message between masters.
@@ -61,6 +61,9 @@ const CLOCK: u8 = 5;
 const FORWARD_GROWING: u8 = 6;
 const ANSWER_GROWING: u8 = 7;
 
+/// An initial buffer size that fits most calls and answers.
+const TYPICAL_RECORD_BYTES: usize = 256;
+
 impl PeerMessage {
     /// Whether this is a call or a response in the layout of 0.1.0.
     pub fn has_fixed_layout(&self) -> bool {
@@ -79,11 +82,9 @@ impl PeerMessage {
 
     /// The message as bytes: a kind, then its payload.
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
         match self {
             PeerMessage::Raft(message) => {
-                out.put_u8(RAFT);
-                out.put(message.encode());
+                Bytes::from([&[RAFT][..], &message.encode()[..]].concat())
             }
             PeerMessage::Forward {
                 id,
@@ -91,11 +92,11 @@ impl PeerMessage {
                 request,
             } => {
                 if *layout == RecordLayout::Growing {
-                    put(&mut out, FORWARD_GROWING, *layout, &(id, request));
+                    encode_record(FORWARD_GROWING, *layout, &(id, request))
                 } else {
                     let mut request = request.clone();
                     convert_request(&mut request, settings_to_labels);
-                    put(&mut out, FORWARD, *layout, &(id, request));
+                    encode_record(FORWARD, *layout, &(id, request))
                 }
             }
             PeerMessage::Answer {
@@ -104,19 +105,18 @@ impl PeerMessage {
                 response,
             } => {
                 if *layout == RecordLayout::Growing {
-                    put(&mut out, ANSWER_GROWING, *layout, &(id, response));
+                    encode_record(ANSWER_GROWING, *layout, &(id, response))
                 } else {
                     let mut response = response.clone();
                     convert_response(&mut response, settings_to_labels);
-                    put(&mut out, ANSWER, *layout, &(id, response));
+                    encode_record(ANSWER, *layout, &(id, response))
                 }
             }
             PeerMessage::Version { version } => {
-                put(&mut out, VERSION, RecordLayout::Fixed, version)
+                encode_record(VERSION, RecordLayout::Fixed, version)
             }
-            PeerMessage::Clock { now_ms } => put(&mut out, CLOCK, RecordLayout::Fixed, now_ms),
+            PeerMessage::Clock { now_ms } => encode_record(CLOCK, RecordLayout::Fixed, now_ms),
         }
-        out.freeze()
     }
 
     /// Reads bytes from a peer. Never panics.
@@ -171,9 +171,10 @@ impl PeerMessage {
     }
 }
 
-fn put<T: serde::Serialize>(out: &mut BytesMut, kind: u8, layout: RecordLayout, value: &T) {
-    out.put_u8(kind);
-    out.put_slice(&berth_codec::to_vec(layout, value));
+fn encode_record<T: serde::Serialize>(kind: u8, layout: RecordLayout, value: &T) -> Bytes {
+    let mut bytes = Vec::with_capacity(TYPICAL_RECORD_BYTES);
+    bytes.push(kind);
+    berth_codec::extend(layout, value, bytes).into()
 }
 
 /// Converts a spec for 0.1.0, which stores some settings as labels.

@@ -32,8 +32,8 @@ pub(super) struct PendingCall {
 
 struct QueuedCommand {
     command: Command,
-    /// The command's encoded size, cached because finding it takes an encoding.
-    bytes: usize,
+    /// The command's encoding, which gives its size and then becomes part of its entry.
+    bytes: Vec<u8>,
     waiter: Option<PendingCall>,
 }
 
@@ -81,8 +81,8 @@ impl ProposalQueue {
     /// Like `push`, but returns whether the command was queued.
     pub(super) fn try_push(&mut self, command: Command, waiter: Option<PendingCall>) -> bool {
         let is_supported = command.min_cluster_version() <= self.cluster_version;
-        let bytes = codec::command_bytes(&command);
-        let is_queued = is_supported && bytes <= max_bytes(&command);
+        let bytes = codec::encode_command(&command);
+        let is_queued = is_supported && bytes.len() <= max_bytes(&command);
         if is_queued {
             self.queue.push_back(QueuedCommand {
                 command,
@@ -94,7 +94,7 @@ impl ProposalQueue {
     }
 
     /// Queues a client's command, whose version and size have already been checked.
-    pub(super) fn push_call(&mut self, command: Command, bytes: usize, call: PendingCall) {
+    pub(super) fn push_call(&mut self, command: Command, bytes: Vec<u8>, call: PendingCall) {
         self.queue.push_back(QueuedCommand {
             command,
             bytes,
@@ -181,16 +181,23 @@ impl ProposalQueue {
         while !self.queue.is_empty() && batch.len() < MAX_ENTRIES_PER_BATCH {
             let mut commands = Vec::new();
             let mut waiters = Vec::new();
+            let mut encoded = Vec::new();
             let mut bytes = 0;
             while let Some(next) = self.queue.pop_front_if(|next| {
-                commands.is_empty() || bytes + next.bytes <= config.max_entry_bytes
+                commands.is_empty() || bytes + next.bytes.len() <= config.max_entry_bytes
             }) {
-                bytes += next.bytes;
+                bytes += next.bytes.len();
+                encoded.push(next.bytes);
                 commands.push(next.command);
                 waiters.push(next.waiter);
             }
             let entry = self.next_entry(stamp_ms, commands);
-            batch.push(DraftEntry { entry, waiters });
+            let data = codec::assemble_entry(&entry, &encoded, codec::layout(self.cluster_version));
+            batch.push(DraftEntry {
+                entry,
+                data,
+                waiters,
+            });
         }
         Some(batch)
     }
@@ -199,7 +206,7 @@ impl ProposalQueue {
     fn requeue(&mut self, batch: Vec<DraftEntry>) {
         for draft in batch.into_iter().rev() {
             for (command, waiter) in draft.entry.commands.into_iter().zip(draft.waiters).rev() {
-                let bytes = codec::command_bytes(&command);
+                let bytes = codec::encode_command(&command);
                 self.queue.push_front(QueuedCommand {
                     command,
                     bytes,
@@ -233,6 +240,7 @@ fn max_bytes(command: &Command) -> usize {
 
 struct DraftEntry {
     entry: LogEntry,
+    data: Bytes,
     waiters: Vec<Option<PendingCall>>,
 }
 
@@ -245,10 +253,7 @@ impl Replica {
         let Some(batch) = self.proposals.next_batch(self.now_ms, &self.config) else {
             return false;
         };
-        let encoded: Vec<_> = batch
-            .iter()
-            .map(|draft| self.proposals.encode(&draft.entry))
-            .collect();
+        let encoded: Vec<_> = batch.iter().map(|draft| draft.data.clone()).collect();
         match self.raft.propose_all(encoded) {
             Ok(()) => {
                 self.proposals.mark_in_flight(batch);

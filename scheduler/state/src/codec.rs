@@ -105,21 +105,28 @@ pub fn layout(cluster_version: u32) -> RecordLayout {
 }
 
 pub fn encode_entry(entry: &LogEntry, layout: RecordLayout) -> Bytes {
+    let commands: Vec<_> = entry.commands.iter().map(encode_command).collect();
+    assemble_entry(entry, &commands, layout)
+}
+
+/// Like [`encode_entry`], for a caller that already has the [`encode_command`] of each of the entry's commands.
+pub fn assemble_entry(entry: &LogEntry, commands: &[Vec<u8>], layout: RecordLayout) -> Bytes {
     if layout == RecordLayout::Fixed {
         return fixed::encode_entry(entry);
     }
     let mut bytes = berth_codec::extend(layout, &entry.header(), vec![ENTRY_VERSION]);
-    for command in &entry.commands {
-        bytes = berth_codec::extend(layout, command, bytes);
+    // The log's tail stays in memory, so the buffer must not be larger than its content.
+    bytes.reserve_exact(commands.iter().map(Vec::len).sum());
+    for command in commands {
+        bytes.extend_from_slice(command);
     }
-    // The log's tail stays in memory, and a vector that has grown is up to twice as large as its content.
-    Bytes::copy_from_slice(&bytes)
+    bytes.into()
 }
 
-/// Returns an upper bound on a command's size in an entry.
-pub fn command_bytes(command: &Command) -> usize {
+/// Encodes a command in the extensible layout, whose size is an upper bound on that in any entry.
+pub fn encode_command(command: &Command) -> Vec<u8> {
     let buffer = Vec::with_capacity(TYPICAL_COMMAND_BYTES);
-    berth_codec::extend(RecordLayout::Growing, command, buffer).len()
+    berth_codec::extend(RecordLayout::Growing, command, buffer)
 }
 
 pub fn decode_entry(bytes: &[u8]) -> Result<LogEntry, CodecError> {

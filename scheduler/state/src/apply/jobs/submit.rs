@@ -122,9 +122,22 @@ impl Transition<'_> {
         let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();
         self.state.teams.on_submitted(id);
         self.state.index_job(&job);
+        // `concat` allocates once, where `format!` would grow the text several times.
+        let (label, name) = (job.label(), job.spec.name.as_str());
+        let (user, queue) = (spec.user.as_str(), spec.queue.as_str());
+        let text = [
+            "job ",
+            label.as_str(),
+            " `",
+            name,
+            "` was submitted by ",
+            user,
+            " to queue ",
+            queue,
+        ]
+        .concat();
         self.state.jobs.insert(id, Arc::new(job));
-        let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
-        self.job_event("job.submitted", id, &text);
+        self.event("job.submitted", Some(id), None, text);
 
         // Fast path: most jobs are ready, and each step below looks the job up in the tree of all jobs.
         if is_ready {
