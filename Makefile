@@ -10,6 +10,7 @@ PYTHON ?= python3
 VENV   := .deps/venv
 STAMP  := $(VENV)/.installed
 LINT   := .deps/lint
+SPHINX := .deps/docs
 PAGE   := ui/web/node_modules/.installed
 BEGAN  := $(shell date +%s)
 
@@ -25,7 +26,7 @@ export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: api-reference api-check api-breaking
-.PHONY: prerequisites nextest venv libtorch prometheus
+.PHONY: docs prerequisites nextest venv libtorch prometheus
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
 DEMO := -p berth-cli -p berth-scheduler -p berth-agent -p berth-tests \
@@ -179,6 +180,10 @@ page: $(PAGE) ## build the web UI into ui/web/dist, which `berth` embeds; needs 
 picture: $(PAGE) build ## take the README's screenshot of the web UI
 	@$(call NODE,debug) tests/picture.js $(CURDIR)/docs/start/page.png
 
+# Not in CARGO_TARGET_DIR, because the package berth-doc names this path.
+docs: $(SPHINX)/.installed ## build the manual with navigation and search into target/manual, and check its links
+	@$(SPHINX)/bin/python docs/_site/build.py target/manual
+
 packages: prerequisites ## build packages for glibc 2.28 and later into target/debian, target/rpm and target/wheels
 	@$(CARGO) xtask packages
 
@@ -187,11 +192,16 @@ packages: prerequisites ## build packages for glibc 2.28 and later into target/d
 lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
 	@# berth.v1 needs its stubs, so tests/api checks its types.
-	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /berth/v1/ sdk/python/berth deploy/image/build tests/tiers/suites.py tests/tiers/parallel.py tests/benchmarks
+	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /berth/v1/ sdk/python/berth deploy/image/build docs/_site/build.py tests/tiers/suites.py tests/tiers/parallel.py tests/benchmarks
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
 	@$(LINT)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
+$(SPHINX)/.installed: docs/_site/requirements.txt
+	@$(PYTHON) -m venv --clear $(SPHINX)
+	@$(SPHINX)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
 api-reference: ## write docs/reference/api from the proto files; fails if anything public lacks a description
@@ -251,7 +261,7 @@ rust-tests: nextest
 licences: .deps/tools/bin/cargo-deny
 	@$(XTASK) deny
 
-documentation:
+documentation: docs
 	@$(XTASK) docs
 
 suites-download: $(SUITES:%=download-%)
@@ -347,7 +357,7 @@ download-storage:
 download-cloud: download-storage
 	@$(call ENVIRONMENTS,cloud)
 
-download-web-ui: $(PAGE)
+download-web-ui: $(PAGE) $(SPHINX)/.installed
 	@$(NEED); need "$${CHROMIUM:-chromium}" 'apt-get install chromium, or name the browser in CHROMIUM'
 	@$(call ENVIRONMENTS,sign-in)
 

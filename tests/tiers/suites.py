@@ -104,7 +104,7 @@ SUITES = (
             *("scheduler/src/object_store", "scheduler/src/restore", "tests/kit/", "tests/restore-runbook"),
         ),
     ),
-    Suite("web-ui", system_module("web_ui"), ("ui/", "access-log/")),
+    Suite("web-ui", system_module("web_ui"), ("ui/", "docs/_site/", "access-log/")),
     Suite("trainer", "package(=berth-train)", ("policy/placement/", "simulations/rl/", "simulations/train/")),
     Suite("traces", module("recorded"), ("simulations/src/load/", "simulations/src/reproduce/", "tests/fake-nvml/")),
     Suite("system", "not default()", ("",)),

@@ -26,3 +26,8 @@ fn team() {
 fn demo() {
     run_node_test("tests/demo.test.js");
 }
+
+#[test]
+fn manual_site() {
+    run_node_test("tests/manual.test.js");
+}
