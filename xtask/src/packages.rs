@@ -18,11 +18,12 @@ const BINARIES: [(&str, &str); 5] = [
     ("berth-train", "berth-train"),
 ];
 /// The `cargo deb` arguments that select each package.
-const DEB_PACKAGE_ARGS: [&[&str]; 4] = [
+const DEB_PACKAGE_ARGS: [&[&str]; 5] = [
     &["-p", "berth-agent"],
     &["-p", "berth-scheduler"],
     &["-p", "berth-cli"],
     &["-p", "berth-cli", "--variant", "slurm"],
+    &["-p", "berth-cli", "--variant", "doc"],
 ];
 /// The oldest C library that the binaries load with: that of RHEL 8. The packages' `depends` repeat it.
 const GLIBC_VERSION: &str = "2.28";
@@ -36,6 +37,7 @@ const WHEEL_TOOLS: [&str; 2] = ["auditwheel==6.4.2", "patchelf==0.19.3.0"];
 pub(crate) fn build_all(profile: &str, out: Option<PathBuf>) -> anyhow::Result<()> {
     let cargo_deb = tools::DEB.ensure_installed()?;
     let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    build_manual()?;
     build_binaries(&triple, profile)?;
 
     let target = tools::target_dir()?;
@@ -71,6 +73,12 @@ pub(crate) fn build_all(profile: &str, out: Option<PathBuf>) -> anyhow::Result<(
     }
     println!("{:<16} {:>5.1} MB", "together", megabytes(total_bytes));
     Ok(())
+}
+
+fn build_manual() -> anyhow::Result<()> {
+    let mut make = Command::new("make");
+    make.current_dir(layering::root()).arg("docs");
+    must_succeed(make)
 }
 
 fn build_binaries(triple: &str, profile: &str) -> anyhow::Result<()> {
