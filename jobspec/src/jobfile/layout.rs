@@ -91,7 +91,7 @@ pub(super) const ACCOUNTING: KeySpec = key(
         key(
             "account",
             ValueKind::String,
-            "the user's name",
+            "the user's team, or else name",
             "The team (account) to charge",
         ),
         key(
