@@ -83,8 +83,9 @@ function parseQuery(query) {
   for (const term of new Set(terms)) {
     const alternatives = synonyms(term);
     if (!sections.some((section) => section.body.counts.has(term))) {
-      // It may be the beginning of a word.
-      for (const [word, wordStem] of stems) if (word.startsWith(term)) alternatives.push(wordStem);
+      // It may be the beginning of a word. The stemmer has turned a final y into i.
+      const prefix = term.replace(/i$/, "");
+      for (const [word, wordStem] of stems) if (word.startsWith(prefix)) alternatives.push(wordStem);
     }
     const weight = rarity(term);
     const clause = new Map(alternatives.map((other) => [other, SYNONYM_WEIGHT * Math.min(weight, rarity(other))]));
