@@ -1,4 +1,4 @@
-"""A Sphinx extension that writes the text of each section for static/search.js.
+"""A Sphinx extension that writes the text of each section for static/ranking.js.
 
 Sphinx's own search finds only whole pages that contain every word, so it answers few questions.
 """
@@ -6,6 +6,7 @@ Sphinx's own search finds only whole pages that contain every word, so it answer
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ PAGE_WEIGHTS = {
     "benchmarks": 0.7,
     "design/": 0.75,
     "operate/upgrading": 0.85,
+    "reference/api/": 0.6,
     "reference/": 0.85,
     "repository/sdk/": 0.85,
     "repository/": 0.5,
@@ -36,6 +38,14 @@ def passages(parent: nodes.Element) -> Iterator[str]:
             yield from passages(node)
 
 
+def aliases(section: nodes.section) -> list[str]:
+    """Other titles by which readers look for the section, from `<!-- search: TITLE, TITLE -->` below its heading."""
+    for node in section.children:
+        if isinstance(node, nodes.raw) and (comment := re.match(r"<!-- search:(.*?)-->", node.astext(), re.DOTALL)):
+            return [title.strip() for title in comment[1].split(",")]
+    return []
+
+
 def write_index(app: Sphinx, error: Exception | None) -> None:
     if error:
         return
@@ -50,6 +60,7 @@ def write_index(app: Sphinx, error: Exception | None) -> None:
                     "url": f"{page}.html#{section['ids'][0]}",
                     "page": app.env.titles[page].astext(),
                     "heading": section[0].astext(),
+                    "aliases": aliases(section),
                     "weight": weight,
                     "passages": list(passages(section)),
                 }

@@ -9,6 +9,9 @@ import { dir, launchBrowser, run } from "./processes.js";
 const ANSWERS = {
   "What happens when a node crashes?": /Node failure/,
   "Do I need synchronized clocks?": /Clocks/,
+  walltime: /Time limits/, // by a synonym
+  memlock: /systemd/, // by a `search:` comment
+  "Why won't my jobs run?": /does not start/,
   NCCL_SOCKET_IFNAME: /NCCL fails/,
   jupy: /Jupyter/,
 };

@@ -1,0 +1,151 @@
+// Ranks the manual's sections for a question. `SECTIONS` comes from search_index.py, and `Stemmer` from Sphinx.
+//
+// A section's score is the sum of BM25F over all its fields, of its best title and of its best passage. The passage
+// rewards words that stand close together, and finds the one row of a long table that is the answer.
+"use strict";
+
+const MAX_HITS = 20;
+const SYNONYM_WEIGHT = 0.7;
+const PHRASE_WEIGHT = 0.4;
+const TITLE_WEIGHT = 1;
+const PASSAGE_WEIGHT = 0.6;
+// What a word counts in BM25F, where one in the text counts 1.
+const TITLE_COUNT = 3;
+const PAGE_COUNT = 1;
+// BM25's k1 and b.
+const SATURATION = 1.2;
+const LENGTH_PENALTY = 0.5;
+// A very rare word in a question is more often a turn of phrase than its subject.
+const MAX_RARITY = 4;
+// Common words such as `job` and `not` are all that some questions have.
+const MIN_RARITY = 1;
+
+const stemmer = new Stemmer();
+const stems = new Map(Object.entries(IRREGULAR_STEMS));
+
+function stem(word) {
+  // The stemmer knows only American spelling.
+  if (!stems.has(word)) stems.set(word, stemmer.stemWord(word.replace(/(?<=...)is(e[sd]?|ing|ations?)$/, "iz$1")));
+  return stems.get(word);
+}
+
+function words(text) {
+  const plain = text
+    .toLowerCase()
+    .replace(/\b(\w+n['’]t|cannot|unable|never|no)\b/g, "not")
+    .replace(/\blog(ging)? (in|on)(to)?\b/g, "login");
+  return (plain.match(/[a-z0-9]+/g) ?? []).filter((word) => !STOP_WORDS.has(word)).map(stem);
+}
+
+/** Pairs of neighbours, by which `time limit` and `max_restarts` beat their scattered words. */
+function phrases(terms) {
+  return terms.slice(1).map((term, index) => `${terms[index]} ${term}`);
+}
+
+function addCounts(counts, terms, amount) {
+  for (const term of terms) counts.set(term, (counts.get(term) ?? 0) + amount);
+  return counts;
+}
+
+function lengthFactor(length, usualLength) {
+  return 1 / (1 - LENGTH_PENALTY + (LENGTH_PENALTY * length) / usualLength);
+}
+
+function indexField(text) {
+  const single = words(text);
+  const terms = [...single, ...phrases(single)];
+  return { text, words: single, terms, counts: addCounts(new Map(), terms, lengthFactor(single.length, 20)) };
+}
+
+function indexSection(section) {
+  const titles = [section.heading, ...section.aliases].map(indexField);
+  const passages = section.passages.map(indexField);
+  const body = passages.flatMap((passage) => passage.terms);
+  const counts = addCounts(new Map(), body, lengthFactor(body.length, 240));
+  addCounts(counts, new Set(titles.flatMap((title) => title.terms)), TITLE_COUNT);
+  addCounts(counts, words(section.page), PAGE_COUNT);
+  return { ...section, titles, passages, counts };
+}
+
+const sections = SECTIONS.filter((section) => section.passages.length > 0).map(indexSection);
+const synonymGroups = SYNONYMS.split(",").map((group) => group.match(/\S+/g).map((entry) => words(entry).join(" ")));
+
+function sectionCount(term) {
+  return sections.filter((section) => section.counts.has(term)).length;
+}
+
+function rarity(term) {
+  const inverseFrequency = Math.log(sections.length / (sectionCount(term) + 0.5));
+  return Math.min(MAX_RARITY, Math.max(MIN_RARITY, inverseFrequency));
+}
+
+function synonyms(term) {
+  return [term, ...synonymGroups.filter((group) => group.includes(term)).flat()];
+}
+
+function completions(term) {
+  // The stemmer has turned a final y into i.
+  const prefix = term.replace(/i$/, "");
+  return [...stems.keys()].filter((word) => word.startsWith(prefix)).map(stem);
+}
+
+/** Returns a clause for each word and phrase, with the weight of each term that satisfies it. */
+function parseQuery(query) {
+  // Elsewhere than at the start of a question, `why` is the command.
+  const terms = words(query.replace(/^\s*why\s+(?=\S)/i, ""));
+  const clauses = [];
+  for (const term of new Set(terms)) {
+    const alternatives = synonyms(term);
+    if (alternatives.length === 1 && sectionCount(term) === 0) alternatives.push(...completions(term));
+    for (const phrase of phrases(terms)) {
+      if (phrase.split(" ").includes(term)) alternatives.push(...synonyms(phrase));
+    }
+    const weight = rarity(term);
+    const clause = new Map(alternatives.map((other) => [other, SYNONYM_WEIGHT * Math.min(weight, rarity(other))]));
+    clauses.push(clause.set(term, weight));
+  }
+  for (const phrase of new Set(phrases(terms))) {
+    const [first, second] = phrase.split(" ");
+    // Not the phrase's own rarity, because two common words are often neighbours by chance.
+    const weight = PHRASE_WEIGHT * Math.max(rarity(first), rarity(second));
+    const alternatives = synonyms(first).flatMap((left) => synonyms(second).map((right) => `${left} ${right}`));
+    const clause = new Map(alternatives.map((other) => [other, SYNONYM_WEIGHT * weight]));
+    clauses.push(clause.set(phrase, weight));
+  }
+  return clauses;
+}
+
+function bm25(counts, clauses) {
+  let score = 0;
+  for (const clause of clauses) {
+    let best = 0;
+    for (const [term, weight] of clause) {
+      const count = counts.get(term) ?? 0;
+      best = Math.max(best, (weight * count) / (count + SATURATION));
+    }
+    score += best;
+  }
+  return score;
+}
+
+/** A title counts by the share of its words that were asked for, since the others make it another subject. */
+function scoreTitle(title, clauses) {
+  const matches = title.terms.filter((term) => clauses.some((clause) => clause.has(term)));
+  if (matches.length === 0) return 0;
+  const covered = new Set(matches.flatMap((term) => term.split(" ")));
+  return (bm25(title.counts, clauses) * covered.size) / new Set(title.words).size;
+}
+
+function search(clauses) {
+  const hits = [];
+  for (const section of sections) {
+    const whole = bm25(section.counts, clauses);
+    if (whole === 0) continue;
+    const bestTitle = Math.max(...section.titles.map((title) => scoreTitle(title, clauses)));
+    const scores = section.passages.map((passage) => bm25(passage.counts, clauses));
+    const bestPassage = Math.max(...scores);
+    const score = section.weight * (whole + TITLE_WEIGHT * bestTitle + PASSAGE_WEIGHT * bestPassage);
+    hits.push({ ...section, passage: section.passages[scores.indexOf(bestPassage)].text, score });
+  }
+  return hits.sort((a, b) => b.score - a.score).slice(0, MAX_HITS);
+}

@@ -1,0 +1,49 @@
+// The words that ranking.js ignores, and those that it takes for one another.
+"use strict";
+
+const STOP_WORDS = new Set(
+  `a about actually also always am an and any anyone are as at be because been being but by can could d did do does e
+  even exactly few for from g get gets getting got had happen happened happens has have having how i if in into is it its
+  just know like ll look m make me mean might my need of on or our please possible put re really s seem seems should so some
+  sometimes such t than that the their them then there these they this though to try trying us use used useful using ve very
+  via want was way we were what where whether which who will with would you your`.split(/\s+/),
+);
+
+// The stemmer misses these plurals, and would confuse the others with `queue`, `control`, `terminate` and so on.
+const IRREGULAR_STEMS = {
+  cpus: "cpu",
+  gpus: "gpu",
+  queued: "queued",
+  queuing: "queued",
+  queueing: "queued",
+  accounting: "accounting",
+  computer: "computer",
+  controller: "controller",
+  controllers: "controller",
+  terminal: "terminal",
+};
+
+// Words that readers, or other schedulers, use for the same thing. A hyphen joins the two words of a phrase.
+const SYNONYMS = `
+  master controller slurmctld head-node control-plane, agent slurmd, database slurmdbd mysql, cli client command-line,
+  node machine host server computer, node instance vm, pool fleet, queue partition clusterqueue localqueue,
+  team account project association, tenancy tenant team, admin administrator operator, job workload experiment vcjob,
+  gang podgroup pod-group coscheduling, program application code, workflow pipeline dag, dashboard ui gui portal,
+  time-limit walltime wall-time wallclock wall-clock timelimit, runtime time duration, fair-share fairshare,
+  qos quality-service, charge bill cost, quota capacity, maximum max limit, limit restrict cap, priority prioritise,
+  memory ram mem, oom out-memory oomkilled, cpu core processor, gpu accelerator card, vram gpu-memory,
+  model type flavor resourceflavor, infiniband rdma roce, disk storage, file-system filesystem nfs lustre,
+  s3 bucket object-storage, temporary scratch tmp, directory folder, file data, log output stdout stderr,
+  container docker singularity apptainer, package library software module, conda anaconda mamba miniconda,
+  virtualenv venv virtual-environment, env environment, config configuration, jupyter jupyterlab notebook,
+  vscode vs-code ide, wandb weights-biases, kubernetes k8s, aws amazon ec2, mpi openmpi mpich mpirun, tls ssl https,
+  secret credential password, email mail notification notify, licence license, x11 graphical gui, backup back-up,
+  pending queued waiting stuck unschedulable, hang hung stuck freeze, finished completed ended done, status state,
+  crash failure fail die lost, error problem issue trouble, reject refuse deny, respond answer, down offline unreachable,
+  cancel kill stop terminate abort, cancel delete, remove delete decommission purge clean, preempt preemption evict,
+  pause suspend, hold held, drain cordon, retry restart rerun resubmit requeue, restore recover, resize size scale,
+  submit submission, admit admission start, start launch begin, create add, change modify update edit,
+  raise increase extend, reduce lower decrease shrink, move relocate replace migrate switch, copy transfer upload sync,
+  show see view display check list find monitor, request specify select choose ask, bind pin affinity, connect access login,
+  estimated predicted expected, multiple several many multi, specific certain particular, remaining left,
+  idle free unused, whole entire exclusive, concurrent simultaneous parallel, past previous old, usage utilisation`;
