@@ -33,7 +33,8 @@ function words(text) {
   const plain = text
     .toLowerCase()
     .replace(/\b(\w+n['’]t|cannot|unable|never|no)\b/g, "not")
-    .replace(/\blog(ging)? (in|on)(to)?\b/g, "login");
+    .replace(/\blog(ging)? (in|on)(to)?\b/g, "login")
+    .replace(/\bget(ting)? started\b/g, "tutorial");
   return (plain.match(/[a-z0-9]+/g) ?? []).filter((word) => !STOP_WORDS.has(word)).map(stem);
 }
 
@@ -75,6 +76,7 @@ function sectionCount(term) {
 }
 
 function rarity(term) {
+  if (WEAK_WORDS.has(term)) return MIN_RARITY;
   const inverseFrequency = Math.log(sections.length / (sectionCount(term) + 0.5));
   return Math.min(MAX_RARITY, Math.max(MIN_RARITY, inverseFrequency));
 }
@@ -89,10 +91,17 @@ function completions(term) {
   return [...stems.keys()].filter((word) => word.startsWith(prefix)).map(stem);
 }
 
+/** Splits a name that the manual lacks, such as `HealthCheckProgram`, into its words. */
+function splitUnknownName(name) {
+  const term = stem(name.toLowerCase());
+  if (sectionCount(term) > 0 || synonyms(term).length > 1) return name;
+  return name.replace(/(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z]{2})|(?<=[A-Za-z]{3})(?=\d)/g, " ");
+}
+
 /** Returns a clause for each word and phrase, with the weight of each term that satisfies it. */
 function parseQuery(query) {
   // Elsewhere than at the start of a question, `why` is the command.
-  const terms = words(query.replace(/^\s*why\s+(?=\S)/i, ""));
+  const terms = words(query.replace(/^\s*why\s+(?=\S)/i, "").replace(/[a-z0-9]+/gi, splitUnknownName));
   const clauses = [];
   for (const term of new Set(terms)) {
     const alternatives = synonyms(term);

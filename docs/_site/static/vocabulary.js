@@ -9,6 +9,9 @@ const STOP_WORDS = new Set(
   via want was way we were what where whether which who will with would you your`.split(/\s+/),
 );
 
+// Stems that are seldom the subject of a question, however rare they are in the manual.
+const WEAK_WORDS = new Set("slurm current exist inform support work wrong".split(" "));
+
 // The stemmer misses these plurals, and would confuse the others with `queue`, `control`, `terminate` and so on.
 const IRREGULAR_STEMS = {
   cpus: "cpu",
@@ -17,6 +20,7 @@ const IRREGULAR_STEMS = {
   queuing: "queued",
   queueing: "queued",
   accounting: "accounting",
+  completing: "completing",
   computer: "computer",
   controller: "controller",
   controllers: "controller",
