@@ -55,7 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let file = out_dir.join("berth.v1.rs");
     // Deprecation is advice to other clients. Berth serves these fields, and sends them to older masters.
     let stubs = fs::read_to_string(&file)?.replace("#[deprecated]", "");
-    fs::write(&file, with_encoded_responses(&stubs))?;
+    fs::write(&file, with_native_async_traits(&with_encoded_responses(&stubs)))?;
     Ok(())
 }
 
@@ -72,6 +72,28 @@ fn with_encoded_responses(stubs: &str) -> String {
             }
         }
         output += &code;
+    }
+    output
+}
+
+/// Rewrites the server traits without `async_trait`. That macro gives each method its own lifetime bounds, under which
+/// rustc proves anew that a master's whole state is `Send`. It also boxes every call's future a second time.
+fn with_native_async_traits(stubs: &str) -> String {
+    let mut output = String::new();
+    let mut is_in_signature = false;
+    for line in stubs.lines().filter(|line| line.trim() != "#[async_trait]") {
+        // The clients' methods begin with `pub`.
+        is_in_signature |= line.trim_start().starts_with("async fn ");
+        if is_in_signature {
+            is_in_signature = !line.ends_with(';');
+            output += &line
+                .replace("async fn ", "fn ")
+                .replace(") -> ", ") -> impl Future<Output = ")
+                .replace(';', "> + Send;");
+        } else {
+            output += line;
+        }
+        output.push('\n');
     }
     output
 }

@@ -51,7 +51,6 @@ type Heartbeats = Arc<Mutex<Vec<Instant>>>;
 /// Records when each message arrives, and answers it with an empty directive.
 struct StubMaster(Heartbeats);
 
-#[tonic::async_trait]
 impl Agents for StubMaster {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<v1::MasterMessage, Status>> + Send>>;
 

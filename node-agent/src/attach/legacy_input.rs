@@ -111,7 +111,6 @@ pub(crate) struct LegacyInputService {
     layout: DataLayout,
 }
 
-#[tonic::async_trait]
 impl Input for LegacyInputService {
     async fn write(
         &self,

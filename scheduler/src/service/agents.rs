@@ -29,7 +29,6 @@ const RECORD_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct AgentsService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::agents_server::Agents for AgentsService {
     type SessionStream = ResponseStream<v1::MasterMessage>;
 

@@ -27,7 +27,6 @@ fn add_local_status(shared: &MasterContext, masters: &mut [v1::Master]) {
     }
 }
 
-#[tonic::async_trait]
 impl v1::cluster_server::Cluster for ClusterService {
     async fn status(
         &self,

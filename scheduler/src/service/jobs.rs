@@ -20,7 +20,6 @@ use crate::shared::MasterContext;
 
 pub(super) struct JobsService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::jobs_server::Jobs for JobsService {
     async fn submit(
         &self,

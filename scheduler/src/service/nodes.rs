@@ -11,7 +11,6 @@ use crate::shared::MasterContext;
 
 pub(super) struct NodesService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::nodes_server::Nodes for NodesService {
     async fn list(
         &self,

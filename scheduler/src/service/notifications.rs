@@ -15,7 +15,6 @@ use crate::shared::MasterContext;
 
 pub(super) struct NotificationsService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::messages_server::Messages for NotificationsService {
     async fn subscribe(
         &self,

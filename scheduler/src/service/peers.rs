@@ -23,7 +23,6 @@ const LARGE_ANSWER_BYTES: usize = 64 << 10;
 
 pub(super) struct PeersService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::peers_server::Peers for PeersService {
     type StreamStream = ResponseStream<v1::PeerAck>;
 

@@ -24,7 +24,6 @@ pub(super) async fn prepare_job(
     Ok(PreparedJob::admit(shared, request.try_into()?, is_admin).await)
 }
 
-#[tonic::async_trait]
 impl v1::pods_server::Pods for PodsService {
     async fn submit(
         &self,

@@ -22,7 +22,6 @@ const VERSION_EXCHANGE: Duration = Duration::from_secs(2);
 
 pub(super) struct PoliciesService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::policies_server::Policies for PoliciesService {
     async fn get(
         &self,

@@ -7,7 +7,6 @@ use crate::shared::MasterContext;
 
 pub(super) struct QueuesService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::queues_server::Queues for QueuesService {
     async fn list(
         &self,

@@ -127,7 +127,6 @@ impl SecretsService {
     }
 }
 
-#[tonic::async_trait]
 impl v1::secrets_server::Secrets for SecretsService {
     async fn set(
         &self,

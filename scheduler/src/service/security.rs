@@ -108,7 +108,6 @@ pub(super) fn invalid_field(field: &str, message: String, hint: &str) -> Status 
     to_status(&ApiError::validation("MALFORMED_REQUEST", vec![error]))
 }
 
-#[tonic::async_trait]
 impl v1::security_server::Security for SecurityService {
     async fn join(
         &self,

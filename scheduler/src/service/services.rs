@@ -15,7 +15,6 @@ use crate::shared::MasterContext;
 
 pub(super) struct ServicesService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::services_server::Services for ServicesService {
     async fn list(
         &self,

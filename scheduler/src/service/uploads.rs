@@ -43,7 +43,6 @@ fn rest_of_majority(masters: usize) -> usize {
     masters / 2
 }
 
-#[tonic::async_trait]
 impl v1::supplies_server::Supplies for UploadsService {
     async fn missing_chunks(
         &self,

@@ -11,7 +11,6 @@ use crate::shared::MasterContext;
 
 pub(super) struct ViewsService(pub(super) MasterContext);
 
-#[tonic::async_trait]
 impl v1::views_server::Views for ViewsService {
     async fn get_caller(
         &self,

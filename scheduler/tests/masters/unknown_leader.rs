@@ -28,7 +28,6 @@ const HEARTBEAT_FIELDS: [[u8; 2]; 4] = [
 /// The master that became leader after the missed membership change. Forwards the frames it receives to the test.
 struct FakeLeader(mpsc::UnboundedSender<v1::PeerFrame>);
 
-#[tonic::async_trait]
 impl Peers for FakeLeader {
     type StreamStream = UnboundedReceiverStream<Result<v1::PeerAck, Status>>;
 

@@ -76,7 +76,6 @@ pub async fn serve(
     }
 }
 
-#[tonic::async_trait]
 impl v1::policy_server::Policy for PolicyService {
     async fn propose(
         &self,

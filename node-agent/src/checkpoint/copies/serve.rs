@@ -49,7 +49,6 @@ pub(super) struct CopyService {
     pub(super) moved: Arc<MovedOutputs>,
 }
 
-#[tonic::async_trait]
 impl v1::copies_server::Copies for CopyService {
     type ReadStream = ReceiverStream<ChunkResult>;
 

@@ -311,7 +311,6 @@ struct FakeAgentsService {
     changed: Arc<Notify>,
 }
 
-#[tonic::async_trait]
 impl Agents for FakeAgentsService {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<v1::MasterMessage, Status>> + Send>>;
 
