@@ -144,6 +144,7 @@ impl ManagedPool {
         }
         if self.instances.is_empty()
             && !self.listings.has_orphans()
+            && !self.listings.adopts_next
             && self.listings.unclaimed.is_some()
         {
             return EMPTY_INTERVAL_MS;
