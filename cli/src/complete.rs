@@ -239,7 +239,7 @@ mod tests {
         collect_completable(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
         // One for each pair in `argument_kind`, so that renaming a command or argument fails this test.
-        assert_eq!(count(CompletionKind::UnfinishedJob), 9, "{found:?}");
+        assert_eq!(count(CompletionKind::UnfinishedJob), 12, "{found:?}");
         assert_eq!(count(CompletionKind::Job), 7, "{found:?}");
         assert_eq!(count(CompletionKind::Node), 8, "{found:?}");
         assert_eq!(count(CompletionKind::Queue), 4, "{found:?}");

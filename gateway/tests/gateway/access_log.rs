@@ -51,7 +51,7 @@ async fn line_names_key_and_replica_but_nothing_private() {
 
     let job = address.port();
     let expected = format!(
-        r#"request_id="{id}" method="POST" route="/services/*/*/generate/*" status=200 bytes=2 end="complete" user="ada" key_name="alice" service="ada/chat" replica={job} duration_ms="#
+        r#"request_id="{id}" method="POST" route="/services/*/chat/generate/*" status=200 bytes=2 end="complete" user="ada" key_name="alice" service="ada/chat" replica={job} duration_ms="#
     );
     let line = log.expect_line(&expected).await;
     assert!(

@@ -223,5 +223,5 @@ fn launcher_without_template_is_rejected_with_hint() {
         source: None,
     };
     let error = LauncherSpec::try_from(launcher).unwrap_err();
-    assert!(error.hint.contains("berth launchers show"), "{error:?}");
+    assert!(error.hint.contains("by name or file"), "{error:?}");
 }

@@ -94,7 +94,7 @@ fn long_wait_idle_gpu_and_end_each_notify_once() {
     run_lines(&mut script, "start 1 n1:0; running 1");
 
     // Nothing is sent below the thresholds.
-    let idle = |ms| usage_report(JobId(1), Epoch(1), ms);
+    let idle = |ms| usage_report(JobId(1), Epoch(1), ms, 0);
     apply_all(&mut script, vec![record_wait(2), idle(29_000)]);
     assert_eq!(queued(&script), [""; 0]);
 

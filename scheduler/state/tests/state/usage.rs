@@ -23,7 +23,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
         bundles[0].starts[0].shared_with = Some(JobId(300));
     }
     [
-        ("RecordUsage", usage_report(JobId(300), Epoch(2), 5_000)),
+        ("RecordUsage", usage_report(JobId(300), Epoch(2), 5_000, 0)),
         ("RecordTasks usage", exit_report(0)),
         (
             "SetQueue sharing",
@@ -41,7 +41,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
 }
 
 /// Reports ten seconds of readings from a GPU that was busy for three, with a mean of 1 GiB of memory in use.
-pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
+pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64, unused_ms: u64) -> Command {
     let usage = MeasuredUsage {
         sampled_ms: 10_000,
         busy_ms: 3_000,
@@ -57,7 +57,7 @@ pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
     let report = UsageReport {
         usage,
         idle_ms,
-        unused_ms: idle_ms,
+        unused_ms,
     };
     Command::RecordUsage(vec![(job, epoch, report)])
 }

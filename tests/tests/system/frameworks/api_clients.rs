@@ -6,17 +6,15 @@ use crate::script::{assert_passes, command};
 
 fn run_with_wheel(environment: &str, test: &str) {
     install_environment("grpc-clients").unwrap();
-    // The newest protoc builds the wheel. That downloads, so it comes before the network is cut off.
+    // The newest protoc builds the wheel.
     let builder = install_environment("grpc").unwrap().join("bin/python");
+    let python = isolated_environment(environment).unwrap().join("bin/python");
     let package = tempfile::tempdir().unwrap();
     assert_passes(
         command(builder, "../sdk/python")
-            .args(["-m", "pip", "install", "--quiet", ".", "--target"])
+            .args(["-m", "pip", "install", "--quiet", "--no-index"]).args(["--no-build-isolation", ".", "--target"])
             .arg(package.path()),
     );
-    let python = isolated_environment(environment)
-        .unwrap()
-        .join("bin/python");
     assert_passes(
         command(python, "api")
             .args(["-m", "unittest", test])

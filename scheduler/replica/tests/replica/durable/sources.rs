@@ -65,8 +65,9 @@ fn key_of_a_workflows_job_becomes_its_id() {
             after,
         },
     ];
+    let key = fixture.cluster.submission_key();
     fixture.cluster.call(Request::SubmitWorkflow {
-        key: u128::MAX,
+        key,
         workflow: Arc::new(WorkflowSpec {
             name: "flow".into(),
             jobs,
