@@ -13,12 +13,14 @@ use berth_types::builds::{BuildRecipe, PackageManager, normalise_path};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::package_layout::{PackageLayout, git_archival};
 use crate::upload::{UploadListing, send_archive};
 
 const MAX_BYTES: usize = 512 << 20;
 /// How the names of the files begin that build backends read for a package's metadata.
 const METADATA_PREFIXES: &str =
     "pyproject.toml setup.py setup.cfg README LICEN VERSION requirements";
+const GIT_ARCHIVAL: &str = ".git_archival.txt";
 const OUTLINE_MODULES: &str = "__init__.py __about__.py __version__.py _version.py version.py";
 
 #[derive(Debug, Default)]
@@ -156,6 +158,7 @@ impl BuildInputs {
         }
         let listing = UploadListing::scan(path)?;
         listing.check_size()?;
+        self.add_git_version(path);
         for (name, _) in listing.files() {
             if !name.iter().any(|part| part == "__pycache__") {
                 self.add_file(&path.join(name))?;
@@ -186,12 +189,21 @@ impl BuildInputs {
                 self.add_file(&path)?;
             }
         }
-        // `src` may also be a package itself, or hold only C sources.
-        let src = dir.join("src");
-        if src.is_dir() && !src.join("__init__.py").exists() {
-            self.add_outline(&src)?;
+        let layout = PackageLayout::read(dir);
+        for file in &layout.metadata_files {
+            self.add_file(file)?;
         }
-        self.add_outline(dir)
+        for source_dir in &layout.source_dirs {
+            self.add_outline(source_dir)?;
+        }
+        self.add_git_version(dir);
+        Ok(())
+    }
+
+    fn add_git_version(&mut self, dir: &Path) {
+        if let Some(text) = git_archival(dir) {
+            self.files.insert(dir.join(GIT_ARCHIVAL), text.into_bytes());
+        }
     }
 
     fn add_outline(&mut self, source_dir: &Path) -> Result<(), Error> {
@@ -290,9 +302,14 @@ impl BuildInputs {
         let root = self.root(directory);
         let mut archive = tar::Builder::new(tempfile::tempfile()?);
         let mut append = |path: &Path, content: &[u8]| -> io::Result<()> {
-            let metadata = path.metadata()?;
             let mut header = tar::Header::new_gnu();
-            header.set_metadata_in_mode(&metadata, tar::HeaderMode::Deterministic);
+            if path.ends_with(GIT_ARCHIVAL) {
+                // It need not exist here, so it borrows the directory's fixed owner and time.
+                header.set_metadata_in_mode(&root.metadata()?, tar::HeaderMode::Deterministic);
+                header.set_entry_type(tar::EntryType::Regular);
+            } else {
+                header.set_metadata_in_mode(&path.metadata()?, tar::HeaderMode::Deterministic);
+            }
             header.set_size(content.len() as u64);
             archive.append_data(
                 &mut header,
@@ -391,6 +408,37 @@ mod tests {
             inputs_among(&format!("{needed} p/src/p/model.py"), lock.as_bytes()),
             needed
         );
+    }
+
+    #[test]
+    fn editable_package_brings_what_its_project_file_names() {
+        for layout in [
+            "tool.hatch.build.targets.wheel.packages = ['python/lib']",
+            "tool.setuptools.package-dir = { '' = 'python' }",
+            "tool.poetry.packages = [{ include = 'lib', from = 'python' }]",
+        ] {
+            let temporary = tempfile::tempdir().unwrap();
+            let dir = temporary.path();
+            fs::create_dir_all(dir.join("python/lib")).unwrap();
+            for name in ["about.md", "python/lib/__init__.py", "python/lib/model.py"] {
+                fs::write(dir.join(name), "").unwrap();
+            }
+            let project =
+                format!("project.readme = 'about.md'\ntool.setuptools_scm = {{}}\n{layout}");
+            fs::write(dir.join("pyproject.toml"), project).unwrap();
+            let mut inputs = BuildInputs::default();
+            inputs.add_editable(dir).unwrap();
+            assert!(inputs.source_dirs.contains(&dir.join("python")), "{layout}");
+
+            let copy = dir.join("copy");
+            tar::Archive::new(inputs.pack(dir).unwrap())
+                .unpack(&copy)
+                .unwrap();
+            for name in [GIT_ARCHIVAL, "about.md", "python/lib/__init__.py"] {
+                assert!(copy.join(name).is_file(), "{layout}: {name}");
+            }
+            assert!(!copy.join("python/lib/model.py").exists());
+        }
     }
 
     #[test]

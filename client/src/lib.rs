@@ -27,6 +27,7 @@ pub mod logs;
 pub mod lookup;
 pub mod node_names;
 pub mod overview_cache;
+mod package_layout;
 pub mod rerun;
 pub mod root_cause;
 mod submit;
