@@ -110,8 +110,8 @@ class Setup(unittest.TestCase):
     def test_requirements_are_resolved_once(self) -> None:
         index = self.dir / "index"
         write_wheel(index, "1.0")
-        (self.project / "requirements.txt").write_text(f"--no-index\r\n-f {index}\r\ndep\r\n", encoding="utf-16")
-        job = self.submit(self.gated("requirements.txt"), command="python -m dep", workers=2, gpus=2)
+        (self.project / "requirements.lock").write_text(f"--no-index\r\n-f {index}\r\ndep\r\n", encoding="utf-16")
+        job = self.submit(self.gated("requirements.lock"), command="python -m dep", workers=2, gpus=2)
         until("the first node has installed", self.builds)
         write_wheel(index, "2.0")
         self.open_gate()

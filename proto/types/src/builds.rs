@@ -47,8 +47,10 @@ impl BuildRecipe {
     /// The tool that reads `file`.
     pub fn package_manager(&self) -> Option<PackageManager> {
         let file = Path::new(&self.file);
+        let name = file.file_name()?.to_str()?;
         match file.extension()?.to_str()? {
             "lock" if file.ends_with("uv.lock") => Some(PackageManager::Uv),
+            "lock" if name.starts_with("requirements") => Some(PackageManager::Pip),
             "txt" | "in" => Some(PackageManager::Pip),
             "yml" | "yaml" => Some(PackageManager::Conda),
             _ => None,
