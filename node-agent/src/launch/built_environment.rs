@@ -1,6 +1,8 @@
 //! The command that builds an environment, and the variables by which tasks use it.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,11 +11,13 @@ use berth_agent_protocol::LaunchTask;
 use berth_types::builds::{BuildRecipe, PackageManager};
 
 use super::prepare::TaskPreparer;
+use crate::impersonate::{as_account, open_regular};
 use crate::task::manifest::TaskManifest;
 
 const BUILD_SCRIPT: &str = include_str!("build.sh");
 /// The build script's exit code if the node lacks a tool.
 pub(crate) const EXIT_MISSING_TOOL: i32 = 69;
+const MAX_CONDA_STATE_BYTES: u64 = 64 << 10;
 
 pub(crate) fn recipe_of(launch: &LaunchTask) -> Option<&BuildRecipe> {
     launch.setup.as_ref()?.build.as_ref()
@@ -48,7 +52,34 @@ pub(crate) fn build_launch(launch: &LaunchTask, recipe: &BuildRecipe, inputs: &P
     }
 }
 
+/// The `variables` of a Conda file, from `conda-meta/state`. The user can write that file, so it may set none of Berth's own.
+fn parse_conda_variables(state: &str) -> Option<BTreeMap<String, String>> {
+    let state: serde_json::Value = serde_json::from_str(state).ok()?;
+    let mut variables = BTreeMap::new();
+    for (name, value) in state.get("env_vars")?.as_object()? {
+        let value = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
+        let is_name =
+            !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        if is_name && !name.starts_with("BERTH_") && !value.contains('\0') {
+            variables.insert(name.clone(), value);
+        }
+    }
+    Some(variables)
+}
+
 impl TaskPreparer {
+    fn conda_variables(&self, launch: &LaunchTask, dir: &Path) -> Option<BTreeMap<String, String>> {
+        let sent_account = launch.setup.as_ref()?.account.as_ref();
+        let account = self.accounts.resolve(&launch.user, sent_account).ok()?;
+        let read = || -> io::Result<String> {
+            let file = open_regular(&dir.join("env/conda-meta/state"))?;
+            io::read_to_string(file.take(MAX_CONDA_STATE_BYTES))
+        };
+        parse_conda_variables(&as_account(account.as_ref(), read).flatten().ok()?)
+    }
+
     /// Activates the task's built environment, if it has one.
     pub(super) fn activate_environment<'l>(&self, launch: &'l LaunchTask) -> Cow<'l, LaunchTask> {
         let (Some(recipe), Some(dir)) = (recipe_of(launch), self.cache.environment_dir(launch))
@@ -59,9 +90,12 @@ impl TaskPreparer {
             return Cow::Borrowed(launch);
         }
         let prefix = dir.join("env").display().to_string();
-        let mut launch = launch.clone();
-        let env = Arc::make_mut(&mut launch.env);
+        let mut activated = launch.clone();
+        let env = Arc::make_mut(&mut activated.env);
         if recipe.package_manager() == Some(PackageManager::Conda) {
+            for (name, value) in self.conda_variables(launch, &dir).unwrap_or_default() {
+                env.entry(name).or_insert(value);
+            }
             env.remove("VIRTUAL_ENV");
             env.insert("CONDA_PREFIX".into(), prefix.clone());
         } else {
@@ -74,7 +108,7 @@ impl TaskPreparer {
         // `uv run` must not change what other jobs use.
         env.insert("UV_NO_SYNC".into(), "1".into());
         env.insert("UV_PROJECT_ENVIRONMENT".into(), prefix);
-        Cow::Owned(launch)
+        Cow::Owned(activated)
     }
 
     pub(super) fn mount_environment(
@@ -102,5 +136,18 @@ impl TaskPreparer {
         let sources = Vec::from_iter(sources).join(":");
         manifest.env.insert("BERTH_SETUP_SOURCES".into(), sources);
         self.cache.lend_environment(id, &launch.user, task_mount)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conda_variables_are_those_that_a_job_could_set() {
+        let state =
+            r#"{"env_vars": {"A": "a b", "N": 4, "B=": "", "C": "\u0000", "BERTH_JOB_ID": "1"}}"#;
+        let variables = parse_conda_variables(state).unwrap();
+        assert_eq!(format!("{variables:?}"), r#"{"A": "a b", "N": "4"}"#);
     }
 }
