@@ -2,6 +2,7 @@
 
 import os
 import sys
+import tempfile
 import unittest
 import zipfile
 from pathlib import Path
@@ -116,3 +117,15 @@ class Setup(unittest.TestCase):
         write_wheel(index, "2.0")
         self.open_gate()
         self.assertEqual(self.output_of(job, "--all").count("dep 1.0"), 2)
+
+
+class BuildScript(unittest.TestCase):
+    def test_packages_of_an_images_virtualenv_stay_visible(self) -> None:
+        script = Path(__file__).resolve().parents[2] / "node-agent/src/launch/build.sh"
+        with tempfile.TemporaryDirectory() as root:
+            run(sys.executable, "-m", "venv", "--without-pip", f"{root}/image")
+            [site] = Path(root).glob("image/lib/*/site-packages")
+            (site / "of_image.py").touch()
+            env = {"PATH": f"{root}/image/bin:/usr/bin:/bin", "BERTH_SETUP_DIR": root}
+            run("sh", script, "", "", "", "in an image", cwd=root, env=env)
+            run(f"{root}/env/bin/python", "-c", "import of_image")

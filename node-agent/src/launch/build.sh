@@ -44,6 +44,17 @@ make_virtualenv() {
         rm -rf "$prefix"
         if has uv; then uv venv --no-project ${in_image:+--system-site-packages} "$prefix"; fi
     fi
+    if [ -n "$in_image" ] && [ -x "$python" ] && has python3; then inherit_virtualenv; fi
+}
+
+# Many images keep their packages in a virtualenv, which --system-site-packages skips.
+inherit_virtualenv() {
+    python3 - "$prefix" << 'END'
+import pathlib, sys, sysconfig
+if sys.prefix != sys.base_prefix:
+    for site in pathlib.Path(sys.argv[1]).glob("lib/python%d.%d*/site-packages" % sys.version_info[:2]):
+        (site / "zz-image.pth").write_text("import site; site.addsitedir(%r)\n" % sysconfig.get_path("purelib"))
+END
 }
 
 run_pip() {

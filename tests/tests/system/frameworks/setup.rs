@@ -35,3 +35,8 @@ fn requirements_are_resolved_once() {
         "frameworks.test_setup.Setup.test_requirements_are_resolved_once",
     );
 }
+
+#[test]
+fn packages_of_an_images_virtualenv_stay_visible() {
+    super::run_unittest(".", "uv", "frameworks.test_setup.BuildScript");
+}
