@@ -37,7 +37,7 @@ fn input_error(path: &Path, error: impl std::fmt::Display) -> Error {
     Error::invalid(format!("setup: {}: {error}", path.display()), hint)
 }
 
-/// Decodes what Windows tools write too: UTF-16, a byte order mark, and CRLF.
+/// Decodes what pip reads too: UTF-16, a byte order mark, CRLF and CR.
 fn decode(bytes: &[u8]) -> String {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, _) = bytes.as_chunks::<2>();
@@ -48,7 +48,9 @@ fn decode(bytes: &[u8]) -> String {
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
-    text.trim_start_matches('\u{feff}').replace("\r\n", "\n")
+    text.trim_start_matches('\u{feff}')
+        .replace("\r\n", "\n")
+        .replace('\r', "\n")
 }
 
 fn children(dir: &Path) -> Vec<PathBuf> {
@@ -389,7 +391,7 @@ mod tests {
 
     #[test]
     fn requirements_bring_their_local_files_in_any_encoding() {
-        let text = "\u{feff}-r base.txt # all\r\n-rdev.txt\r\n--constraint=../pins.txt\r\n-i https://x.invalid/simple\r\n-f wheels\r\n./lib[a]\r\ndatasets\r\n";
+        let text = "\u{feff}-r base.txt # all\r\n-rdev.txt\r--constraint=../pins.txt\r\n-i https://x.invalid/simple\r\n-f wheels\r\n./lib[a]\r\ndatasets\r\n";
         let utf16 = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
         let needed = "r/dev.txt r/base.txt pins.txt wheels/a.whl lib/a.py .python-version";
         for content in [text.as_bytes(), &utf16] {
