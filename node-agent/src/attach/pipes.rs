@@ -13,7 +13,7 @@ use berth_types::TaskKey;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
+use tokio::sync::{Mutex, Notify, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::sockets;
@@ -244,7 +244,7 @@ impl PipeForwarder {
         Ok(())
     }
 
-    /// Confirms the connection with an empty message, then copies until both directions have ended.
+    /// Confirms the connection with an empty message, then copies until the task's side has ended.
     async fn copy_both_ways(
         &self,
         reader: impl AsyncRead + Unpin,
@@ -256,7 +256,12 @@ impl PipeForwarder {
             ..v1::PipeData::default()
         };
         let _ = self.outbox.send(data_message(opened)).await;
-        tokio::join!(self.copy_to_caller(reader), self.copy_to_task(writer, data));
+        let output_ended = Notify::new();
+        let output = async {
+            self.copy_to_caller(reader).await;
+            output_ended.notify_one();
+        };
+        tokio::join!(output, self.copy_to_task(writer, data, &output_ended));
     }
 
     async fn copy_to_caller(&self, mut reader: impl AsyncRead + Unpin) {
@@ -295,8 +300,25 @@ impl PipeForwarder {
         let _ = self.outbox.send(end).await;
     }
 
-    async fn copy_to_task(&self, mut writer: impl AsyncWrite + Unpin, mut inbox: PipeInbox) {
-        while let Some(Some(data)) = inbox.recv().await {
+    async fn copy_to_task(
+        &self,
+        mut writer: impl AsyncWrite + Unpin,
+        mut inbox: PipeInbox,
+        output_ended: &Notify,
+    ) {
+        loop {
+            // The master forgets a pipe at the end of its output, and sends no end of input. A closed inbox still
+            // yields what is queued.
+            let next = tokio::select! {
+                next = inbox.recv() => next.flatten(),
+                () = output_ended.notified() => {
+                    inbox.close();
+                    continue;
+                }
+            };
+            let Some(data) = next else {
+                break;
+            };
             if writer.write_all(&data).await.is_err() {
                 return;
             }
@@ -310,5 +332,29 @@ impl PipeForwarder {
             }
         }
         let _ = writer.shutdown().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn pipe_ends_with_the_tasks_output_and_delivers_queued_input() {
+        let (outbox, _messages) = mpsc::channel(8);
+        let credit = Arc::new(Semaphore::new(CHUNK_BYTES));
+        let forwarder = PipeForwarder {
+            id: 1,
+            credit,
+            outbox,
+        };
+        let (caller, inbox) = mpsc::unbounded_channel();
+        caller.send(Some(Bytes::from_static(b"last"))).unwrap();
+        let mut written: Vec<u8> = Vec::new();
+        let copying = forwarder.copy_both_ways(tokio::io::empty(), &mut written, inbox);
+        assert!(copying.now_or_never().is_some());
+        assert_eq!(written, b"last");
     }
 }
