@@ -27,7 +27,13 @@ const RESTORE_LOST_PATH: &str =
 pub(crate) fn command(line: Option<&OsStr>, session_env: Variables) -> io::Result<Command> {
     let mut env: Variables = std::env::vars_os().collect();
     // These would describe the session from which the job was submitted.
-    for name in ["SSH_TTY", "SSH_AUTH_SOCK", "SSH_ORIGINAL_COMMAND"] {
+    for name in [
+        "SSH_TTY",
+        "SSH_AUTH_SOCK",
+        "SSH_ORIGINAL_COMMAND",
+        "TMUX",
+        "TMUX_PANE",
+    ] {
         env.remove(OsStr::new(name));
     }
     env.extend(session_env);

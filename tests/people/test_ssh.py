@@ -119,6 +119,13 @@ class Ssh(Scenario):
         self.assertEqual(ada("HOME=$PWD/'a %h b' 'a %h b/berth' ssh odd -- echo '$(id)  *'"), "$(id)  *")
         self.assertEqual(ada(f"{SSH} -F 'a %h b/.ssh/berth/config' berth-odd echo here"), "here")
 
+    def test_jobs_on_one_node_share_no_tmux_server(self) -> None:
+        for name in ("first", "second"):
+            # `sbatch` passes on the submitter's TMUX.
+            self.start(f"{name} --set env.TMUX=/tmp/login,1,0")
+            seen, task_dir = self.ada(f"{SSH} berth-{name} 'echo $TMUX$TMUX_TMPDIR $BERTH_TASK_DIR'").split()
+            self.assertEqual(seen, task_dir)
+
     def test_other_users_and_admins_are_refused(self) -> None:
         job = self.start("hers")
         for person in (self.bob, self.admin):

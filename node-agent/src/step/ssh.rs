@@ -35,6 +35,9 @@ const LOG_FILE: &str = ".ssh.log";
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Holds the lock, which is its standard input, because container runtimes do not keep descriptors open.
 const HOLD_LOCK_SCRIPT: &str = r#""$@" < /dev/null; exit"#;
+const TMUX_DIR_VARIABLE: &str = "TMUX_TMPDIR";
+/// Leaves room for `/tmux-UID/default` in a socket's address.
+const MAX_TMUX_DIR_BYTES: usize = 83;
 
 fn task_dir() -> Result<PathBuf> {
     let dir = std::env::var_os(TASK_DIR_VARIABLE).context("this runs only inside a task")?;
@@ -95,22 +98,33 @@ fn connect(task_dir: &Path) -> Result<UnixStream> {
     }
 }
 
+/// Gives the task its own tmux server. The account's would open windows in another job, or outside of any.
+fn server_env() -> BTreeMap<String, String> {
+    // The step host has dropped the variables that are not text.
+    let mut env: BTreeMap<String, String> = std::env::vars().collect();
+    if let Ok(dir) = std::env::var(TASK_DIR_VARIABLE)
+        && dir.len() <= MAX_TMUX_DIR_BYTES
+    {
+        env.insert(TMUX_DIR_VARIABLE.to_owned(), dir);
+    }
+    env
+}
+
 fn start_server(lock: File, log: &Path) -> Result<()> {
     let program = std::env::current_exe()?;
+    let env = server_env();
     let mut command = Command::new("/bin/sh");
     command.args(["-c", HOLD_LOCK_SCRIPT, "berth"]);
     if let Ok(json) = std::env::var(CONTAINER_VARIABLE) {
         let mut container: ContainerSpec = serde_json::from_str(&json)?;
         let mut server = host_libc::mount_agent(&program, &mut container.mounts);
         server.push("ssh-server".to_owned());
-        // The step host has dropped the variables that are not text.
-        let env: BTreeMap<String, String> = std::env::vars().collect();
         let work_dir = std::env::current_dir()?.display().to_string();
         let has_tty = false;
         let (args, env) = container.wrap(&server, env, &work_dir, has_tty, None);
         command.args(args).env_clear().envs(env);
     } else {
-        command.arg(program).arg("ssh-server");
+        command.arg(program).arg("ssh-server").envs(env);
     }
     command
         .stdin(lock)
