@@ -126,6 +126,10 @@ class Ssh(Scenario):
             seen, task_dir = self.ada(f"{SSH} berth-{name} 'echo $TMUX$TMUX_TMPDIR $BERTH_TASK_DIR'").split()
             self.assertEqual(seen, task_dir)
 
+    def test_login_shell_keeps_the_virtualenv(self) -> None:
+        self.ada("mkdir -p venv/bin && cp /bin/echo venv/bin/tool")
+        self.assertEqual(self.ada("VIRTUAL_ENV=$PWD/venv berth ssh venv -- bash -lc 'tool found'"), "found")
+
     def test_other_users_and_admins_are_refused(self) -> None:
         job = self.start("hers")
         for person in (self.bob, self.admin):

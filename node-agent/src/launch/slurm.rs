@@ -21,8 +21,10 @@ use crate::task::directories;
 pub(crate) const BASH_ENV: &str = "BASH_ENV";
 /// Preserves a `BASH_ENV` that the job has set itself, as Lmod does.
 pub(crate) const JOB_BASH_ENV: &str = "BERTH_BASH_ENV";
-/// The content of the `BASH_ENV` file: sources the job's own, then puts the Slurm commands back on `PATH`.
+/// The content of the `BASH_ENV` file: sources the job's own, then puts the Slurm commands back on `PATH`, and in a
+/// login shell under `berth ssh` the job's whole `PATH`.
 const PRELUDE: &str = r#"if [ -n "${BERTH_BASH_ENV-}" ] && [ -r "$BERTH_BASH_ENV" ]; then . "$BERTH_BASH_ENV"; fi
+case "${PATH-}" in *"${BERTH_SSH_PATH-}"*) ;; *) if shopt -q login_shell; then PATH="$BERTH_SSH_PATH:${PATH-}"; fi ;; esac
 case ":${PATH-}:" in *":${BASH_SOURCE%/*}:"*) ;; *) PATH="${BASH_SOURCE%/*}:${PATH-}" ;; esac
 "#;
 const PRELUDE_FILE: &str = ".bash_env";
