@@ -130,6 +130,12 @@ class Ssh(Scenario):
         self.ada("mkdir -p venv/bin && cp /bin/echo venv/bin/tool")
         self.assertEqual(self.ada("VIRTUAL_ENV=$PWD/venv berth ssh venv -- bash -lc 'tool found'"), "found")
 
+    def test_options_for_all_hosts_do_not_prevent_a_connection(self) -> None:
+        job = self.start("options")
+        self.ada("cp ~/.ssh/config saved; cat >> ~/.ssh/config", "Host *\nHostKeyAlgorithms rsa-sha2-512\nRemoteCommand false\n")
+        self.addCleanup(self.ada, "cp saved ~/.ssh/config")
+        self.assertEqual(self.start("options"), job)
+
     def test_other_users_and_admins_are_refused(self) -> None:
         job = self.start("hers")
         for person in (self.bob, self.admin):

@@ -28,7 +28,8 @@ const MAX_HOSTS: usize = 200;
 const MAX_NAME_CHARS: usize = 40;
 const HOST_KEY_ALIAS: &str = "berth";
 /// These override what the user has set for all hosts. Keep-alives would end a connection while the masters are away.
-const FIXED_OPTIONS: [&str; 5] = [
+const FIXED_OPTIONS: [&str; 6] = [
+    "HostKeyAlgorithms ssh-ed25519",
     "StrictHostKeyChecking yes",
     "CheckHostIP no",
     "UpdateHostKeys no",

@@ -85,6 +85,10 @@ pub(crate) async fn run(context: &CommandContext, args: SshArgs) -> CliResult {
     for option in hosts.options(&host)? {
         ssh.arg("-o").arg(option);
     }
+    if !args.command.is_empty() {
+        // ssh refuses a command if its configuration has one too.
+        ssh.args(["-o", "RemoteCommand=none"]);
+    }
     if terminal::is_interactive() {
         ssh.arg("-t");
     }
