@@ -136,6 +136,12 @@ class Ssh(Scenario):
         self.addCleanup(self.ada, "cp saved ~/.ssh/config")
         self.assertEqual(self.start("options"), job)
 
+    def test_connection_says_why_its_job_has_stopped(self) -> None:
+        job = self.start("ending")
+        self.assert_echoes(self.connect("berth-ending cat"), "connected")
+        self.ada(f"berth cancel {job}")
+        self.says(f"job {job} has stopped: ")
+
     def test_other_users_and_admins_are_refused(self) -> None:
         job = self.start("hers")
         for person in (self.bob, self.admin):

@@ -8,7 +8,7 @@ use berth_client::address::AddressSources;
 use berth_client::attach::{StepConnection, StepControl, new_step_id};
 use berth_client::follow::{warning, watch_warnings};
 use berth_proto::v1::{Begin, StepOf};
-use berth_types::JobId;
+use berth_types::{AttemptPhase, JobId, JobView};
 
 use super::hosts::{HostDirectory, SshTarget};
 use super::lookup;
@@ -63,7 +63,7 @@ pub(super) async fn run(context: &CommandContext, hosts: &HostDirectory, host: &
     // An eviction may have ended the connection before its warning was printed.
     let last = tokio::time::timeout(FINAL_LOOKUP_TIMEOUT, client.job(job)).await;
     if let Ok(Ok(view)) = last
-        && let Some(text) = warning(&view)
+        && let Some(text) = closing_note(&view)
     {
         warn(&text);
     }
@@ -76,6 +76,17 @@ pub(super) async fn run(context: &CommandContext, hosts: &HostDirectory, host: &
         ));
     }
     Ok(code)
+}
+
+/// ssh itself says only that the remote host has closed the connection.
+fn closing_note(job: &JobView) -> Option<String> {
+    if let Some(text) = warning(job) {
+        return Some(text);
+    }
+    match job.attempt.as_ref().map(|attempt| &attempt.phase) {
+        Some(AttemptPhase::Starting | AttemptPhase::Running) if !job.state.is_final() => None,
+        _ => Some(format!("job {} has stopped: {}", job.id, job.reason_text)),
+    }
 }
 
 /// Selects the host's cluster, whatever the caller's variables and configuration say.
