@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, Status};
 
 use crate::attach::StepConnection;
 use crate::follow::{OutputRanks, follow_to_end};
@@ -33,7 +33,6 @@ struct LossyCluster {
     version: u32,
 }
 
-#[async_trait]
 impl Cluster for LossyCluster {
     type SnapshotStream = Empty<Result<v1::SnapshotChunk, Status>>;
     type CheckProvidersStream = Empty<Result<v1::ProviderCheck, Status>>;
