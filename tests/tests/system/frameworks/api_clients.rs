@@ -8,11 +8,16 @@ fn run_with_wheel(environment: &str, test: &str) {
     install_environment("grpc-clients").unwrap();
     // The newest protoc builds the wheel.
     let builder = install_environment("grpc").unwrap().join("bin/python");
-    let python = isolated_environment(environment).unwrap().join("bin/python");
+    let python = isolated_environment(environment)
+        .unwrap()
+        .join("bin/python");
     let package = tempfile::tempdir().unwrap();
     assert_passes(
-        command(builder, "../sdk/python")
-            .args(["-m", "pip", "install", "--quiet", "--no-index"]).args(["--no-build-isolation", ".", "--target"])
+        command(&builder, "../sdk/python")
+            // protoc finds its plugins there.
+            .env("PATH", builder.parent().unwrap())
+            .args(["-m", "pip", "install", "--quiet", "--no-index"])
+            .args(["--no-build-isolation", ".", "--target"])
             .arg(package.path()),
     );
     assert_passes(
