@@ -57,6 +57,9 @@ def setUpModule() -> None:
         node = Path(f"/srv/sys/devices/system/node/node{number}")
         node.mkdir(parents=True)
         (node / "cpulist").write_text(str(cpu))
+    # The fake driver calls a missing value unsupported, and then the agent does not ask again.
+    scenario = Path("/etc/gpus.toml")
+    scenario.write_text(scenario.read_text().replace("mem_used", "compute_mode = 0, mem_used"))
     config = Path("/etc/berth/agent.toml")
     config.write_text(f'cpus = 8\nsysfs = "/srv/sys"\nstandby.memory = "512MiB"\n{config.read_text()}')
     libraries = Path("/usr/lib/python3/dist-packages")
@@ -151,7 +154,7 @@ class Sandbox(unittest.TestCase):
             scenario.with_suffix(".new").rename(scenario)
 
         self.addCleanup(play, usual)
-        play(usual.replace("mem_used", "compute_mode = 3, mem_used"))
+        play(usual.replace("compute_mode = 0", "compute_mode = 3"))
         until("the agent to notice", Path("/var/lib/berth-agent/exclusive-gpus").exists)
         ada("berth run --gpus 1 true")
         job = self.submit(f"command = '{PROGRAM} half'", "gpus = 0.5")
