@@ -24,3 +24,4 @@ mod setup;
 pub(crate) mod shebang;
 pub(crate) mod slurm;
 pub(crate) mod step_image;
+pub(crate) mod tmux;
