@@ -184,6 +184,11 @@ struct PendingJobExplainer<'a> {
 impl<'a> PendingJobExplainer<'a> {
     fn explain(&self) -> JobExplanation {
         if let Some((code, text)) = query::blocked_reason(self.state, self.job) {
+            let text = if self.is_paused() {
+                text.replacen("held", "paused", 1)
+            } else {
+                text
+            };
             return JobExplanation {
                 reason: code.to_owned(),
                 text,
@@ -207,6 +212,13 @@ impl<'a> PendingJobExplainer<'a> {
         }
     }
 
+    /// A pause is stored as a person's hold on a job that has run.
+    fn is_paused(&self) -> bool {
+        let cause = self.job.hold.as_ref().map(|hold| hold.cause);
+        self.job.first_started_ms.is_some()
+            && matches!(cause, Some(HoldCause::User | HoldCause::Admin))
+    }
+
     /// Returns the remedy for a job that waits for something other than resources.
     fn remedy_if_ineligible(&self) -> String {
         let job = self.job;
@@ -216,7 +228,12 @@ impl<'a> PendingJobExplainer<'a> {
             } else {
                 ""
             };
-            return format!("`berth release {}`{by_whom}", job.label());
+            let verb = if self.is_paused() {
+                "resume"
+            } else {
+                "release"
+            };
+            return format!("`berth {verb} {}`{by_whom}", job.label());
         }
         if !job.is_outside_queue() && query::store_outage_text(self.state, job).is_some() {
             return "a store that answers and accepts the keys; Berth keeps trying".to_owned();

@@ -21,6 +21,7 @@ pub(super) fn change_result_text(state: &State, job: &Job, change: &JobChange) -
         JobChange::Requeue { hold: true } if job.kind() == JobKind::Service => {
             format!("service {id} runs no replicas until it is resumed")
         }
+        JobChange::Release if job.first_started_ms.is_some() => format!("job {id} may continue"),
         JobChange::Hold if job.attempt.is_some() => {
             format!("job {id} keeps running, and is held if it is requeued")
         }
@@ -43,7 +44,7 @@ pub(super) fn change_text(job: JobId, change: &JobChange) -> String {
         JobChange::ByAdmin(_) => change_text(job, change.unprivileged()),
         JobChange::Release => format!("job {job} is released"),
         JobChange::Requeue { hold: true } => {
-            format!("job {job} goes back to the queue and is held there")
+            format!("job {job} is paused, and waits in the queue until `berth resume {job}`")
         }
         JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
         JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),

@@ -46,6 +46,21 @@ async fn paused_job_and_service_are_resumed() {
 }
 
 #[tokio::test]
+async fn paused_job_points_to_resume() {
+    let cluster = small_cluster().await;
+    let script = r#"set -e
+        echo 'command = "touch ran; sleep 60"' > job.toml
+        berth submit job.toml --set checkpoint.grace=0s
+        until test -e ran; do sleep 0.1; done
+        berth pause 1
+        until berth why 1 | grep -q JobHeld; do sleep 0.1; done
+        berth why 1; berth resume 1; berth cancel 1"#;
+    let output = run_as(&cluster, "ada", script).await.ok().unwrap();
+    assert_eq!(output.matches("`berth resume 1`").count(), 2, "{output}");
+    assert!(!output.contains("release"), "{output}");
+}
+
+#[tokio::test]
 async fn pending_script_changes_its_nodes_and_prints_as_a_job_file() {
     let cluster = small_cluster().await;
     let script = "set -e

@@ -115,6 +115,10 @@ pub(super) async fn wait_for_task(
     let mut pause = MIN_POLL_INTERVAL;
     let mut reported = String::new();
     loop {
+        if job.reason == "JobHeldUser" && !job.past.is_empty() {
+            let hint = format!("`berth resume {id}` lets it continue");
+            return Err(CliError::local(format!("job {id} is paused"), hint));
+        }
         if is_held(&job) {
             let message = format!("job {id} is held: {}", job.reason_text);
             return Err(CliError::local(
