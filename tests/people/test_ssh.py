@@ -99,6 +99,10 @@ class Ssh(Scenario):
         second = ada.submit("sleep 600", name="dev", gpus=1)
         ssh = self.connect("berth-dev printenv BERTH_JOB_ID")
         self.says(f"job {second} waits: ")
+        for limit in ("2h", "1h"):
+            # Each limit changes the estimate, and lasts for a poll.
+            self.admin(f"berth time-limit {blocker} {limit}; sleep 1.5")
+        self.assertEqual(ada("grep -c waits: said"), "1")
         self.bob(f"berth cancel {blocker}")
         self.assertEqual(ssh.stdout.read().strip(), second)
 

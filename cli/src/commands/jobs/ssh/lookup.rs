@@ -113,7 +113,8 @@ pub(super) async fn wait_for_task(
     let caller = parent_id();
     let start = Instant::now();
     let mut pause = MIN_POLL_INTERVAL;
-    let mut reported = String::new();
+    // Each reason is printed once, since its text changes with every estimate.
+    let mut reported = Vec::new();
     loop {
         if job.reason == "JobHeldUser" && !job.past.is_empty() {
             let hint = format!("`berth resume {id}` lets it continue");
@@ -130,10 +131,10 @@ pub(super) async fn wait_for_task(
         if let Some(task) = running_task(&worker, target.rank)? {
             return Ok(task);
         }
-        let is_news = !worker.reason_text.is_empty() && worker.reason_text != reported;
+        let is_news = !worker.reason_text.is_empty() && !reported.contains(&worker.reason);
         if is_news && start.elapsed() > REPORT_AFTER {
-            reported = worker.reason_text;
-            note(&format!("job {id} waits: {reported}"));
+            note(&format!("job {id} waits: {}", worker.reason_text));
+            reported.push(worker.reason);
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(MAX_POLL_INTERVAL);
