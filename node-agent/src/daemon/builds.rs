@@ -23,7 +23,9 @@ use crate::cgroup::CgroupLimits;
 use crate::health::hooks::output_tail;
 use crate::impersonate::{as_account, open_regular};
 use crate::keeper::protocol::{Request, SpawnRequest};
-use crate::launch::built_environment::{EXIT_MISSING_TOOL, build_launch, recipe_of};
+use crate::launch::built_environment::{
+    EXIT_MISSING_TOOL, build_launch, recipe_of, without_pip_advice,
+};
 use crate::launch::plan::LaunchContext;
 use crate::launch::prepare::TaskPreparer;
 use crate::task::directories;
@@ -310,8 +312,9 @@ impl BuildSupervisor {
             let read = || -> io::Result<Vec<u8>> { read_tail(open_regular(&log)?) };
             output.extend(as_account(account, read).flatten().unwrap_or_default());
         }
-        output.extend(format!("\n{}", exit.reason).into_bytes());
-        let reason = format!("exit code {}: {}", exit.code, output_tail(&output));
+        let output = String::from_utf8_lossy(&output);
+        let cause = format!("{}\n{}", without_pip_advice(&output), exit.reason);
+        let reason = format!("exit code {}: {}", exit.code, output_tail(cause.as_bytes()));
         if exit.node_fault || matches!(exit.code, EXIT_MISSING_TOOL | EXIT_SIGKILL | EXIT_SIGTERM) {
             Err(PrepareError::node_error(reason))
         } else {

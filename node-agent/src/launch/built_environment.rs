@@ -139,9 +139,41 @@ impl TaskPreparer {
     }
 }
 
+/// Cuts off the advice that pip prints after the cause of a failure.
+pub(crate) fn without_pip_advice(output: &str) -> &str {
+    const ADVICE_STARTS: [&str; 2] = ["[end of output]", "To fix this you could try to:"];
+    // Further back, it is about an error that the build has survived.
+    const MAX_ADVICE_LINES: usize = 16;
+    let mut cause = output;
+    // A build dependency's failure is nested in that of its package.
+    while let Some(start) = ADVICE_STARTS
+        .iter()
+        .filter_map(|text| cause.rfind(*text))
+        .max()
+    {
+        let advice = &cause[start..];
+        if advice.lines().count() > MAX_ADVICE_LINES || advice.contains("Successfully installed") {
+            break;
+        }
+        cause = &cause[..start];
+    }
+    cause
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pip_failure_ends_with_its_cause() {
+        let build = "[end of output]\n\nnote: This error originates from a subprocess\n";
+        let conflict = "To fix this you could try to:\n1. loosen the range\n";
+        for advice in ["", build, conflict, build.repeat(2).as_str()] {
+            assert_eq!(without_pip_advice(&format!("cause\n{advice}")), "cause\n");
+        }
+        let survived = format!("{build}Successfully installed a\nmake: not found");
+        assert_eq!(without_pip_advice(&survived), survived);
+    }
 
     #[test]
     fn conda_variables_are_those_that_a_job_could_set() {
