@@ -68,7 +68,11 @@ impl Planner {
         self.index = index;
         plan.stats.node_checks += ideal.stats.node_checks;
 
-        for (id, nodes) in wanted_nodes(state, plan, &ideal, &early) {
+        let wanted = wanted_nodes(state, plan, &ideal, &early);
+        if limits.explain {
+            explain_waits(state, &ideal, &wanted, plan);
+        }
+        for (id, nodes) in wanted {
             // On a busy cluster the wanted nodes change faster than builds end, so all running builds count.
             let running = state.environments[&id]
                 .nodes_in(BuildPhase::Building)
@@ -80,9 +84,6 @@ impl Planner {
             for (node, job) in allowed.take(count) {
                 plan.builds.push(BuildUpdate::Start { node, job });
             }
-        }
-        if limits.explain {
-            explain_waits(state, &ideal, plan);
         }
     }
 
@@ -229,7 +230,12 @@ fn wanted_nodes(
 }
 
 /// The real round takes a missing environment for a missing node, so the reasons come from the `ideal` one.
-fn explain_waits(state: &State, ideal: &Plan, plan: &mut Plan) {
+fn explain_waits(
+    state: &State,
+    ideal: &Plan,
+    wanted: &BTreeMap<EnvironmentId, WantedNodes>,
+    plan: &mut Plan,
+) {
     let started = BTreeSet::from_iter(starts_of(plan).map(|start| start.job));
     let could_start = BTreeSet::from_iter(starts_of(ideal).map(|start| start.job));
     let mut by_environment = BTreeMap::new();
@@ -243,9 +249,10 @@ fn explain_waits(state: &State, ideal: &Plan, plan: &mut Plan) {
         if started.contains(id) || !job.is_pending() || !has_room {
             continue;
         }
+        let wanted = job.spec.environment_id().and_then(|id| wanted.get(&id));
         let for_build = by_environment
             .entry(job.spec.environment_id())
-            .or_insert_with(|| build_reason(state, record));
+            .or_insert_with(|| build_reason(state, record, wanted));
         let reason = match ideal.wait_reasons.get(id) {
             Some(reason) if !is_due_to_build(reason.code, record) => Some(reason.clone()),
             _ => for_build.clone(),
@@ -266,8 +273,12 @@ fn is_due_to_build(code: WaitCode, record: &EnvironmentRecord) -> bool {
     }
 }
 
-/// `None` if all builds so far have succeeded.
-fn build_reason(state: &State, record: &EnvironmentRecord) -> Option<WaitReason> {
+/// `None` if all builds so far have succeeded, and no other is wanted.
+fn build_reason(
+    state: &State,
+    record: &EnvironmentRecord,
+    wanted: Option<&WantedNodes>,
+) -> Option<WaitReason> {
     let building = record.nodes_in(BuildPhase::Building);
     let names = Vec::from_iter(building.filter_map(|node| state.name_of_node(node)));
     let text = if names.len() > MAX_NAMED_NODES {
@@ -280,7 +291,7 @@ fn build_reason(state: &State, record: &EnvironmentRecord) -> Option<WaitReason>
             "{name} will build its environment again: {}",
             record.builds[&node].error
         )
-    } else if record.has_node_in(BuildPhase::Ready) {
+    } else if wanted.is_none() && record.has_node_in(BuildPhase::Ready) {
         return None;
     } else {
         "waits for a node to build its environment".to_owned()

@@ -128,6 +128,23 @@ fn gang_builds_on_busy_nodes_after_one_has_resolved() {
 }
 
 #[test]
+fn gang_waits_for_setup_until_its_last_node_has_built() {
+    let mut cluster = cluster_of(2);
+    let gang = cluster.submit(job(2, "requirements.txt")).unwrap();
+    for _node in 0..2 {
+        // The round that orders the build, and one during it.
+        for _ in 0..2 {
+            assert_eq!(
+                round(&mut cluster).wait_reasons[&gang].code,
+                WaitCode::Setup
+            );
+        }
+        end_builds(&mut cluster, None);
+    }
+    assert_eq!(started(&mut cluster), [gang]);
+}
+
+#[test]
 fn node_fault_moves_the_build_and_eviction_repeats_it() {
     let mut cluster = cluster_of(2);
     let id = cluster.submit(job(1, "uv.lock")).unwrap();
