@@ -15,12 +15,13 @@ use berth_types::builds::{BuildRecipe, DEFAULT_TIMEOUT_MS};
 use berth_types::service::MILLION;
 use berth_types::units::exact_duration;
 use berth_types::{
-    ArraySpec, BindMount, GpuBinding, GradientCompression, JobEnvironment, JobSpec, LostNodePolicy,
-    ServiceProbe, ServiceSpec, TimeLimitSignal, UnmetDependencyAction,
+    ArraySpec, BindMount, GradientCompression, JobEnvironment, JobSpec, LostNodePolicy,
+    ServiceProbe, ServiceSpec, TimeLimitSignal,
 };
 use serde_json::{Map, Value, json};
 
 use super::scheduling::SIGNALS;
+use crate::json::{gpu_binding_name, unmet_name};
 use crate::launchers::built_in_keys;
 use crate::timestamp::rfc3339;
 
@@ -204,19 +205,13 @@ fn scheduling_keys(spec: &JobSpec) -> Value {
         "after": Vec::from_iter(after),
         "after_one_of": starts.one_of,
         "after_delay": exact_duration(starts.delay_ms),
-        "if_unmet": match starts.unmet {
-            UnmetDependencyAction::End => "end",
-            UnmetDependencyAction::Hold => "hold",
-        },
+        "if_unmet": unmet_name(starts.unmet),
         "one_at_a_time": starts.one_at_a_time,
         "begin": if_set(&starts.begin_ms).copied().map(rfc3339),
         "hold": starts.held,
         "start_now": spec.start_now,
         "ends_with": spec.ends_with,
-        "gpu_binding": match spec.tasks.gpu_binding {
-            GpuBinding::Task => "task",
-            GpuBinding::Node => "node",
-        },
+        "gpu_binding": gpu_binding_name(spec.tasks.gpu_binding),
         "slurm_env": !spec.tasks.without_slurm,
         "allocation": spec.tasks.allocation,
         "signal": spec.tasks.signal.map(signal_text),

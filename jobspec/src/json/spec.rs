@@ -12,6 +12,20 @@ use serde_json::{Value, json};
 use super::units::{from_milli, seconds};
 use crate::timestamp::rfc3339;
 
+pub(crate) fn unmet_name(action: UnmetDependencyAction) -> &'static str {
+    match action {
+        UnmetDependencyAction::End => "end",
+        UnmetDependencyAction::Hold => "hold",
+    }
+}
+
+pub(crate) fn gpu_binding_name(binding: GpuBinding) -> &'static str {
+    match binding {
+        GpuBinding::Task => "task",
+        GpuBinding::Node => "node",
+    }
+}
+
 /// Renders a spec. Limits and times that it stores as 0 for "not set" become null.
 pub fn spec_value(spec: &JobSpec) -> Value {
     let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
@@ -40,19 +54,13 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "service": spec.service.as_deref().map(super::service::spec_value),
         "array": spec.array.as_deref().map(array_value),
         "after": Vec::from_iter(after),
-        "if_unmet": match spec.starts.unmet {
-            UnmetDependencyAction::End => "end",
-            UnmetDependencyAction::Hold => "hold",
-        },
+        "if_unmet": unmet_name(spec.starts.unmet),
         "one_at_a_time": spec.starts.one_at_a_time,
         "begin_at": (spec.starts.begin_ms > 0).then(|| rfc3339(spec.starts.begin_ms)),
         "hold": spec.starts.held,
         "workflow": spec.starts.workflow,
         "ends_with": spec.ends_with,
-        "gpu_binding": match spec.tasks.gpu_binding {
-            GpuBinding::Task => "task",
-            GpuBinding::Node => "node",
-        },
+        "gpu_binding": gpu_binding_name(spec.tasks.gpu_binding),
         "slurm_env": !spec.tasks.without_slurm,
         "allocation": spec.tasks.allocation,
         "setup": environment_value(spec),
