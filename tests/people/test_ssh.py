@@ -130,12 +130,6 @@ class Ssh(Scenario):
             seen, task_dir = self.ada(f"{SSH} berth-{name} 'echo $TMUX$TMUX_TMPDIR $BERTH_TASK_DIR'").split()
             self.assertEqual(seen, task_dir)
 
-    def test_terminals_use_the_tmux_server_of_their_task(self) -> None:
-        job = self.start("terminal --set env.TMUX=/tmp/login,1,0")
-        check = 'test "$TMUX$TMUX_TMPDIR" = "$BERTH_TASK_DIR"; echo status=$?; exit\n'
-        for way in (f"shell {job}", "run -c 0.1 --pty sh"):
-            self.assertIn("status=0", self.ada(f"script -qec 'berth {way}' /dev/null", check))
-
     def test_login_shell_keeps_the_virtualenv(self) -> None:
         self.ada("mkdir -p venv/bin && cp /bin/echo venv/bin/tool")
         self.assertEqual(self.ada("VIRTUAL_ENV=$PWD/venv berth ssh venv -- bash -lc 'tool found'"), "found")

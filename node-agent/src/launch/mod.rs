@@ -24,4 +24,3 @@ mod setup;
 pub(crate) mod shebang;
 pub(crate) mod slurm;
 pub(crate) mod step_image;
-pub(crate) mod tmux;

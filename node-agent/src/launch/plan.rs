@@ -141,9 +141,6 @@ impl LaunchPlan {
         }
         if let Some(container) = &manifest.container {
             let has_tty = matches!(stdin, StdinSource::Terminal(_));
-            if has_tty {
-                super::tmux::isolate_container(&mut env);
-            }
             let dir = &manifest.exec_setup.work_dir;
             // Only the container can tell whether the program is missing, so it prints the message itself.
             let if_missing = not_found_message.take();

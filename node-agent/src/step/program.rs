@@ -19,13 +19,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot};
 
-use super::rank_env::{own_env, rank_env};
+use super::rank_env::rank_env;
 use crate::cgroup::enter::kill_on_parent_exit;
 use crate::keeper::protocol::NO_EXIT_CODE;
 use crate::keeper::spawn::exit_record;
 use crate::launch::container::{self, ContainerSpec};
+use crate::launch::host_libc;
 use crate::launch::program::{self, NOT_EXECUTABLE};
-use crate::launch::{host_libc, tmux};
 
 /// Used if `$SHELL` is unset or does not exist.
 const DEFAULT_SHELL: &str = "/bin/sh";
@@ -46,7 +46,8 @@ pub(super) struct ProgramSpec {
     command: Vec<String>,
     /// Empty to inherit the step host's.
     work_dir: PathBuf,
-    env: BTreeMap<String, String>,
+    /// `None` to inherit the step host's.
+    env: Option<BTreeMap<String, String>>,
     terminal: Option<TerminalSize>,
 }
 
@@ -56,13 +57,11 @@ pub(super) type CodeAndReason = (i32, String);
 impl ProgramSpec {
     /// Describes the main program of a task with a terminal.
     pub(super) fn for_task(program: PathBuf, command: Vec<String>, terminal: TerminalSize) -> Self {
-        let mut env = own_env();
-        tmux::isolate(&mut env);
         Self {
             program,
             command,
             work_dir: PathBuf::new(),
-            env,
+            env: None,
             terminal: Some(terminal),
         }
     }
@@ -70,9 +69,6 @@ impl ProgramSpec {
     /// Resolves a caller's request, wrapping the command in the task's container if it has one.
     pub(super) fn from_request(begin: Begin) -> Result<Self, CodeAndReason> {
         let mut env = rank_env(&begin);
-        if begin.terminal.is_some() {
-            tmux::isolate(&mut env);
-        }
         let requested_dir = Path::new(&begin.work_dir);
         // The caller's directory need not exist on this node.
         let work_dir = if begin.work_dir.is_empty() || !requested_dir.is_dir() {
@@ -119,7 +115,7 @@ impl ProgramSpec {
             program,
             command,
             work_dir,
-            env,
+            env: Some(env),
             terminal: begin.terminal,
         })
     }
@@ -130,7 +126,9 @@ impl ProgramSpec {
         if let Some((name, args)) = self.command.split_first() {
             command.arg0(name).args(args);
         }
-        command.env_clear().envs(self.env);
+        if let Some(env) = self.env {
+            command.env_clear().envs(env);
+        }
         if !self.work_dir.as_os_str().is_empty() {
             command.current_dir(self.work_dir);
         }

@@ -9,16 +9,11 @@ use berth_agent_protocol::{LaunchTask, RankBlock, TaskGroupInfo};
 use berth_proto::v1;
 use berth_types::{Epoch, GpuShare, JobId, MILLI, Rank, TaskKey};
 
-/// This process's variables, without those that are not text.
-pub(super) fn own_env() -> BTreeMap<String, String> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect()
-}
-
 /// Builds a rank's environment from its task's variables, its position in the step and the caller's overrides.
 pub(super) fn rank_env(begin: &v1::Begin) -> BTreeMap<String, String> {
-    let task_env = own_env();
+    let task_env: BTreeMap<String, String> = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
     let mut env = match &begin.cast {
         Some(cast) => env_for_position(cast, &task_env),
         None => task_env,

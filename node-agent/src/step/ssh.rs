@@ -7,6 +7,7 @@
 //! server that lasts until the task's processes are killed. All connections share its container, and find there what
 //! earlier ones left running.
 
+use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -24,10 +25,9 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixListener;
 
 use super::connection::is_trusted;
-use super::rank_env::own_env;
 use crate::keeper::orphans::TASK_DIR_VARIABLE;
 use crate::launch::container::{CONTAINER_VARIABLE, ContainerSpec};
-use crate::launch::{host_libc, tmux};
+use crate::launch::host_libc;
 
 const SOCKET_FILE: &str = ".ssh.sock";
 /// The server's standard error. It is locked for as long as the server starts or runs.
@@ -35,6 +35,9 @@ const LOG_FILE: &str = ".ssh.log";
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Holds the lock, which is its standard input, because container runtimes do not keep descriptors open.
 const HOLD_LOCK_SCRIPT: &str = r#""$@" < /dev/null; exit"#;
+const TMUX_DIR_VARIABLE: &str = "TMUX_TMPDIR";
+/// Leaves room for `/tmux-UID/default` in a socket's address.
+const MAX_TMUX_DIR_BYTES: usize = 83;
 
 fn task_dir() -> Result<PathBuf> {
     let dir = std::env::var_os(TASK_DIR_VARIABLE).context("this runs only inside a task")?;
@@ -95,10 +98,21 @@ fn connect(task_dir: &Path) -> Result<UnixStream> {
     }
 }
 
+/// Gives the task its own tmux server. The account's would open windows in another job, or outside of any.
+fn server_env() -> BTreeMap<String, String> {
+    // The step host has dropped the variables that are not text.
+    let mut env: BTreeMap<String, String> = std::env::vars().collect();
+    if let Ok(dir) = std::env::var(TASK_DIR_VARIABLE)
+        && dir.len() <= MAX_TMUX_DIR_BYTES
+    {
+        env.insert(TMUX_DIR_VARIABLE.to_owned(), dir);
+    }
+    env
+}
+
 fn start_server(lock: File, log: &Path) -> Result<()> {
     let program = std::env::current_exe()?;
-    let mut env = own_env();
-    tmux::isolate(&mut env);
+    let env = server_env();
     let mut command = Command::new("/bin/sh");
     command.args(["-c", HOLD_LOCK_SCRIPT, "berth"]);
     if let Ok(json) = std::env::var(CONTAINER_VARIABLE) {
