@@ -48,6 +48,11 @@ class Registry(http.server.ThreadingHTTPServer):
         self.throttled = 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
+    def server_close(self):
+        # Otherwise its thread would spin on the closed socket.
+        self.shutdown()
+        super().server_close()
+
     def push(self, repository, version, ballast=0):
         """Moves the tag `latest`. Returns the image's name, and the digest of its layer."""
         (self.root / "version").write_text(version)

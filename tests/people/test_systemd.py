@@ -38,6 +38,9 @@ class Booted(Person):
 
 class Team(unittest.TestCase):
     def setUp(self):
+        # `berth join` has made an earlier test's cluster their default.
+        for account in ("ada", "bob"):
+            Path("/srv", account, ".config/berth/config.toml").unlink(missing_ok=True)
         units = HOME / "units"
         shutil.copytree(DEPLOY / "systemd", units)
         (HOME / "enabled").mkdir()
