@@ -54,9 +54,8 @@ pub(crate) fn build_all(profile: &str, out: Option<PathBuf>) -> anyhow::Result<(
         command.args(["deb", "--no-build", "--locked", "--compress-type", "gzip"]);
         command.args(["--profile", profile, "--target", &triple]);
         command.args(package).arg("--output").arg(&debs);
-        if profile == "quick" {
-            command.arg("--fast");
-        }
+        // The default, Zopfli, takes minutes for each package.
+        command.arg("--fast");
         must_succeed(command)?;
     }
     build_rpms(&debs, &rpms)?;
