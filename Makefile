@@ -213,12 +213,11 @@ api-check:
 	@.deps/frameworks/grpc/bin/python proto/reference/generate.py --check
 	@.deps/frameworks/grpc/bin/python -m unittest discover --start-directory proto/reference
 
+# The last release's API includes those before it. To renew the file: buf build proto --exclude-source-info -o proto/released.binpb.gz
 api-breaking: ## check with buf that the proto files break no release's API; needs micromamba
 	@$(call ENVIRONMENTS,buf)
-	@for release in $(RELEASES); do \
-	    git archive $$release:proto berth | .deps/frameworks/buf/bin/buf breaking proto --against '-#format=tar' \
-	        || { echo "error: buf breaking fails against release $$release. hint: only add to the API" >&2; exit 1; }; \
-	done
+	@.deps/frameworks/buf/bin/buf breaking proto --against proto/released.binpb.gz \
+	    || { echo "error: the proto files break the released API. hint: only add to it" >&2; exit 1; }
 
 page-lint: $(PAGE) ## lint and type-check the web UI, and check that ui/web/dist is up to date
 	@cd ui/web && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built

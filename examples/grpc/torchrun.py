@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import grpc
 from berth.v1 import jobs_pb2, jobs_pb2_grpc
-from berth.v1.helpers import connect, error_info, new_key
+from berth.v1.calls import connect, error_info, new_key
 
 Response = TypeVar("Response")
 FINAL_KINDS = {"job.finished", "job.failed", "job.cancelled", "job.timed_out", "job.rejected"}

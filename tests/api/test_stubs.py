@@ -12,7 +12,7 @@ from pathlib import Path
 
 import grpc
 from berth.v1 import jobs_pb2, jobs_pb2_grpc, views_pb2, views_pb2_grpc
-from berth.v1.helpers import connect, error_info, new_key
+from berth.v1.calls import connect, error_info, new_key
 from cluster import ENVIRONMENTS, ROOT, TlsCluster
 from harness import DEADLINE, Cluster, output, run
 
@@ -30,7 +30,7 @@ class Runtime(unittest.TestCase):
 
     def test_package_needs_only_the_standard_library(self) -> None:
         run(sys.executable, "-S", "-c", "import berth, berth.v1")
-        self.assertIn("extra `grpc`", run(sys.executable, "-S", "-c", "import berth.v1.helpers", code=1).stderr)
+        self.assertIn("extra `grpc`", run(sys.executable, "-S", "-c", "import berth.v1.calls", code=1).stderr)
 
     def test_address_without_a_port_is_refused(self) -> None:
         self.assertRaisesRegex(ValueError, "`localhost` is not HOST:PORT", connect, "localhost")
@@ -80,10 +80,10 @@ class Tools(unittest.TestCase):
         with tempfile.TemporaryDirectory() as cache:
             mypy = [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "--cache-dir", cache]
             run(*mypy, ROOT / "examples/grpc/torchrun.py")
-            # mypy reports nothing about an installed package, so it gets the helpers as a program.
-            helpers = (ROOT / "sdk/python/berth/v1/helpers.py").read_text()
-            run(*mypy, "-c", helpers.replace("from . import", "from berth.v1 import"))
-            wrong = "from berth.v1 import helpers, jobs_pb2_grpc; jobs_pb2_grpc.JobsStub(helpers.connect()).Get(7)"
+            # mypy reports nothing about an installed package, so it gets the module as a program.
+            calls = (ROOT / "sdk/python/berth/v1/calls.py").read_text()
+            run(*mypy, "-c", calls.replace("from . import", "from berth.v1 import"))
+            wrong = "from berth.v1 import calls, jobs_pb2_grpc; jobs_pb2_grpc.JobsStub(calls.connect()).Get(7)"
             self.assertIn('expected "GetJobRequest"', output(*mypy, "-c", wrong, code=1))
 
     def test_programs_with_their_own_stubs_keep_working(self) -> None:
