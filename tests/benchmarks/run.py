@@ -52,6 +52,8 @@ def machine() -> str:
 
 def with_table(page: str, name: str, text: str) -> str:
     begin, end = f"<!-- measured: {name} -->", f"<!-- /{name} -->"
+    if begin not in page:
+        page += f"\n## {name.capitalize()}\n\n{begin}{end}\n"
     before, _, rest = page.partition(begin)
     if end not in rest:
         raise BenchmarkError(f"{PAGE.name} has no place for {name}. hint: add the lines {begin} and {end}")

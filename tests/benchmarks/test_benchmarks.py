@@ -80,6 +80,7 @@ class Driver(unittest.TestCase):
 
     def test_missing_needs_are_named(self) -> None:
         self.assertRaisesRegex(run.BenchmarkError, "SECTIONS takes throughput", run.check_needs, "speed")
-        self.assertRaisesRegex(run.BenchmarkError, "no place for a", run.with_table, "text", "a", "")
+        self.assertRaisesRegex(run.BenchmarkError, "no place for a", run.with_table, "<!-- measured: a -->", "a", "")
+        self.assertIn("## A\n\n<!-- measured: a -->\n\ntable", run.with_table("text", "a", "table"))
         with patch.dict(os.environ, BERTH_TRACES=""):
             self.assertRaisesRegex(run.BenchmarkError, "spot-2023 in BERTH_TRACES", run.check_needs, "spot")
