@@ -49,6 +49,8 @@ class Node:
         self.work, self.log = work, task_dir / "log"
         self.reports: queue.Queue[dict[str, Any]] = queue.Queue()
         self._agent = Agent(task_dir / "agent")
+        # A node may start arbitrarily late. `kill` ends the wait.
+        self._agent.listener.settimeout(None)
         environ = {**environ, "BERTH_SOCKET": str(self._agent.path), "BERTH_TASK_DIR": str(task_dir)}
         words = [sys.executable, "-BIS", str(PACKAGE / "watch/berth_supervisor.py"), *command]
         with self.log.open("w") as log:
