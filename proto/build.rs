@@ -55,7 +55,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let file = out_dir.join("berth.v1.rs");
     // Deprecation is advice to other clients. Berth serves these fields, and sends them to older masters.
     let stubs = fs::read_to_string(&file)?.replace("#[deprecated]", "");
-    fs::write(&file, with_native_async_traits(&with_encoded_responses(&stubs)))?;
+    fs::write(
+        &file,
+        with_native_async_traits(&with_encoded_responses(&stubs)),
+    )?;
     Ok(())
 }
 

@@ -145,8 +145,8 @@ pub(crate) fn command(state: &State, now_ms: u64, seed: CommandSeed) -> Command 
         Usage => {
             let job = pick_job(state, seed.a);
             let epoch = epoch_of(state, job);
-let idle_ms = u64::from(seed.b % 4) * 1_000;
-crate::usage::usage_report(job, epoch, idle_ms, idle_ms)
+            let idle_ms = u64::from(seed.b % 4) * 1_000;
+            crate::usage::usage_report(job, epoch, idle_ms, idle_ms)
         }
         NodeLifecycle => Command::OrderNode(pick_node(state, seed.a), lifecycle_command(seed)),
         Cancel | Expire | RejectJob | RejectCheckpoint | Progress | Checkpoint => {

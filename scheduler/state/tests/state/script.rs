@@ -518,7 +518,12 @@ impl LifecycleScript {
                 job,
                 user: "bob".into(),
             },
-            "used" => crate::usage::usage_report(job, epoch, args.number("idle", 0), args.number("idle", 0)),
+            "used" => crate::usage::usage_report(
+                job,
+                epoch,
+                args.number("idle", 0),
+                args.number("idle", 0),
+            ),
             "fresh" => Command::RecordFreshStart { job, epoch },
             "expire" => Command::ExpireAttempt { job, epoch },
             "pace" => Command::RecordPace {
