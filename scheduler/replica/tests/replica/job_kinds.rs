@@ -374,7 +374,7 @@ fn operations_take_effect_or_are_rejected_as_documented() {
         table += &format!("| {name} | {} |\n", cells.join(" | "));
     }
     let page = std::fs::read_to_string(MANUAL_PAGE).unwrap();
-    let (prose, written) = page.split_once("-->\n").unwrap();
+    let (prose, written) = page.rsplit_once("-->\n").unwrap();
     if std::env::var_os("BERTH_UPDATE_GOLDEN").is_some() {
         return std::fs::write(MANUAL_PAGE, format!("{prose}-->\n{table}")).unwrap();
     }
