@@ -364,9 +364,9 @@ test("views and actions go on when the leader is killed", async () => {
 
 test("the access log has actions, but neither polls nor the link's token", async () => {
   const read = () => readFileSync(resolve(dir, "ui.log"), "utf8");
-  const action = /route="\/api\/nodes\/drain" status=200 bytes=\d+ end="complete" user=/;
+  const action = /route="\/\*\/\*\/api\/nodes\/drain" status=200 bytes=\d+ end="complete" user=/;
   await until("the action is logged", async () => action.test(read()));
-  assert.doesNotMatch(read(), /route="\/api\/tiles" status=200/);
+  assert.doesNotMatch(read(), /\/api\/tiles" status=200/);
   assert.ok(!read().includes(link.split("token=")[1]));
 });
 
