@@ -8,25 +8,25 @@ use russh::server::{Auth, ChannelOpenHandle, Handler, Msg, Session, VerifiedPubl
 use russh::{Channel, ChannelId, Pty, Sig};
 use tokio::sync::broadcast;
 
-use crate::forward::{self, Address, AgentSocket, Listener};
-use crate::relay::Peer;
-use crate::session::{PendingSession, Program, RunningSession};
-use crate::terminal::{Terminal, WindowSize};
+use crate::forward::{self, AgentSocket, ForwardAddress, ForwardListener};
+use crate::relay::ClientHandle;
+use crate::session::{PendingSession, RunningSession, SessionProgram};
+use crate::terminal::{PseudoTerminal, WindowSize};
 
 /// More than the channels that russh lets a client have open.
 const CLOSE_NOTICES: usize = 4096;
 
 type Result<T = ()> = std::result::Result<T, russh::Error>;
 
-pub(crate) struct Connection {
+pub(crate) struct ConnectionHandler {
     pending: HashMap<ChannelId, PendingSession>,
     running: HashMap<ChannelId, RunningSession>,
-    listeners: HashMap<Address, Listener>,
+    listeners: HashMap<ForwardAddress, ForwardListener>,
     agent: Option<AgentSocket>,
     closed_channels: broadcast::Sender<ChannelId>,
 }
 
-impl Connection {
+impl ConnectionHandler {
     pub(crate) fn new() -> Self {
         Self {
             pending: HashMap::new(),
@@ -37,14 +37,14 @@ impl Connection {
         }
     }
 
-    fn peer(&self, session: &Session) -> Peer {
-        Peer {
+    fn peer(&self, session: &Session) -> ClientHandle {
+        ClientHandle {
             handle: session.handle(),
             closed_channels: self.closed_channels.subscribe(),
         }
     }
 
-    fn start(&mut self, id: ChannelId, program: Program, session: &mut Session) -> Result {
+    fn start(&mut self, id: ChannelId, program: SessionProgram, session: &mut Session) -> Result {
         let Some(mut pending) = self.pending.remove(&id) else {
             return session.channel_failure(id);
         };
@@ -61,7 +61,7 @@ impl Connection {
         session.channel_success(id)
     }
 
-    async fn stop_listening(&mut self, address: Address) -> Result<bool> {
+    async fn stop_listening(&mut self, address: ForwardAddress) -> Result<bool> {
         let Some(listener) = self.listeners.remove(&address) else {
             return Ok(false);
         };
@@ -70,7 +70,7 @@ impl Connection {
     }
 }
 
-impl Handler for Connection {
+impl Handler for ConnectionHandler {
     type Error = russh::Error;
 
     async fn auth_none(&mut self, _: &str) -> Result<Auth> {
@@ -117,7 +117,7 @@ impl Handler for Connection {
         session: &mut Session,
     ) -> Result {
         if let Some(pending) = self.pending.get_mut(&id)
-            && let Ok(terminal) = Terminal::open(WindowSize { rows, columns }, modes)
+            && let Ok(terminal) = PseudoTerminal::open(WindowSize { rows, columns }, modes)
         {
             pending.set_terminal(terminal, term);
             return session.channel_success(id);
@@ -161,11 +161,15 @@ impl Handler for Connection {
     }
 
     async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result {
-        self.start(id, Program::Shell, session)
+        self.start(id, SessionProgram::Shell, session)
     }
 
     async fn exec_request(&mut self, id: ChannelId, line: &[u8], session: &mut Session) -> Result {
-        self.start(id, Program::Command(OsStr::from_bytes(line)), session)
+        self.start(
+            id,
+            SessionProgram::Command(OsStr::from_bytes(line)),
+            session,
+        )
     }
 
     async fn subsystem_request(
@@ -177,7 +181,7 @@ impl Handler for Connection {
         if name != "sftp" {
             return session.channel_failure(id);
         }
-        self.start(id, Program::Sftp, session)
+        self.start(id, SessionProgram::Sftp, session)
     }
 
     async fn window_change_request(
@@ -218,7 +222,7 @@ impl Handler for Connection {
         reply: ChannelOpenHandle,
         session: &mut Session,
     ) -> Result {
-        let (address, peer) = (Address::tcp(host, port), self.peer(session));
+        let (address, peer) = (ForwardAddress::tcp(host, port), self.peer(session));
         tokio::spawn(forward::connect(address, channel, reply, peer));
         Ok(())
     }
@@ -230,7 +234,7 @@ impl Handler for Connection {
         reply: ChannelOpenHandle,
         session: &mut Session,
     ) -> Result {
-        let (address, peer) = (Address::Unix(path.to_owned()), self.peer(session));
+        let (address, peer) = (ForwardAddress::Unix(path.to_owned()), self.peer(session));
         tokio::spawn(forward::connect(address, channel, reply, peer));
         Ok(())
     }
@@ -241,10 +245,11 @@ impl Handler for Connection {
         port: &mut u32,
         session: &mut Session,
     ) -> Result<bool> {
-        let Ok(listener) = Listener::tcp(host, port, self.peer(session)).await else {
+        let Ok(listener) = ForwardListener::tcp(host, port, self.peer(session)).await else {
             return Ok(false);
         };
-        self.listeners.insert(Address::tcp(host, *port), listener);
+        self.listeners
+            .insert(ForwardAddress::tcp(host, *port), listener);
         Ok(true)
     }
 
@@ -254,14 +259,14 @@ impl Handler for Connection {
         port: u32,
         _: &mut Session,
     ) -> Result<bool> {
-        self.stop_listening(Address::tcp(host, port)).await
+        self.stop_listening(ForwardAddress::tcp(host, port)).await
     }
 
     async fn streamlocal_forward(&mut self, path: &str, session: &mut Session) -> Result<bool> {
-        let address = Address::Unix(path.to_owned());
+        let address = ForwardAddress::Unix(path.to_owned());
         // Otherwise an earlier listener would remove its successor's file.
         self.listeners.remove(&address);
-        let Ok(listener) = Listener::unix(path, self.peer(session)) else {
+        let Ok(listener) = ForwardListener::unix(path, self.peer(session)) else {
             return Ok(false);
         };
         self.listeners.insert(address, listener);
@@ -269,6 +274,7 @@ impl Handler for Connection {
     }
 
     async fn cancel_streamlocal_forward(&mut self, path: &str, _: &mut Session) -> Result<bool> {
-        self.stop_listening(Address::Unix(path.to_owned())).await
+        self.stop_listening(ForwardAddress::Unix(path.to_owned()))
+            .await
     }
 }

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixSocket, UnixStream};
 use tokio::task::JoinSet;
 
-use crate::relay::{Endpoint, Peer};
+use crate::relay::{AsyncDescriptor, ClientHandle};
 
 const LOOPBACK: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -27,12 +27,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// An address in the client's own words, by which it recognises its forwardings.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Address {
+pub(crate) enum ForwardAddress {
     Tcp { host: String, port: u32 },
     Unix(String),
 }
 
-impl Address {
+impl ForwardAddress {
     pub(crate) fn tcp(host: &str, port: u32) -> Self {
         Self::Tcp {
             host: host.to_owned(),
@@ -40,7 +40,7 @@ impl Address {
         }
     }
 
-    async fn connect(&self) -> io::Result<Arc<Endpoint>> {
+    async fn connect(&self) -> io::Result<Arc<AsyncDescriptor>> {
         match self {
             Self::Unix(path) => unix_endpoint(UnixStream::connect(path).await?),
             // An image may have no /etc/hosts.
@@ -65,21 +65,21 @@ fn tcp_port(port: u32) -> io::Result<u16> {
     u16::try_from(port).map_err(|_| io::Error::other("the port must be below 65536"))
 }
 
-fn tcp_endpoint(stream: TcpStream) -> io::Result<Arc<Endpoint>> {
+fn tcp_endpoint(stream: TcpStream) -> io::Result<Arc<AsyncDescriptor>> {
     stream.set_nodelay(true)?;
-    Endpoint::new(stream.into_std()?)
+    AsyncDescriptor::new(stream.into_std()?)
 }
 
-fn unix_endpoint(stream: UnixStream) -> io::Result<Arc<Endpoint>> {
-    Endpoint::new(stream.into_std()?)
+fn unix_endpoint(stream: UnixStream) -> io::Result<Arc<AsyncDescriptor>> {
+    AsyncDescriptor::new(stream.into_std()?)
 }
 
 /// Serves one connection of `ssh -L`, `-D` or `-W`.
 pub(crate) async fn connect(
-    address: Address,
+    address: ForwardAddress,
     channel: Channel<Msg>,
     reply: ChannelOpenHandle,
-    peer: Peer,
+    peer: ClientHandle,
 ) {
     match address.connect().await {
         Ok(socket) => {
@@ -96,7 +96,7 @@ pub(crate) async fn connect(
     }
 }
 
-async fn relay(socket: &Endpoint, channel: Channel<Msg>, mut peer: Peer) {
+async fn relay(socket: &AsyncDescriptor, channel: Channel<Msg>, mut peer: ClientHandle) {
     let (input, output) = channel.split();
     let receive = socket.receive_and_shut_down(input);
     let send = async {
@@ -129,7 +129,7 @@ enum Origin {
     Agent,
 }
 
-async fn offer(socket: Arc<Endpoint>, origin: Origin, peer: Peer) {
+async fn offer(socket: Arc<AsyncDescriptor>, origin: Origin, peer: ClientHandle) {
     let handle = &peer.handle;
     let channel = match origin {
         Origin::Tcp { host, port, from } => {
@@ -145,7 +145,7 @@ async fn offer(socket: Arc<Endpoint>, origin: Origin, peer: Peer) {
     }
 }
 
-async fn accept_tcp(listener: TcpListener, host: String, port: u32, peer: Peer) {
+async fn accept_tcp(listener: TcpListener, host: String, port: u32, peer: ClientHandle) {
     loop {
         if let Ok((stream, from)) = listener.accept().await
             && let Ok(socket) = tcp_endpoint(stream)
@@ -162,7 +162,7 @@ async fn accept_tcp(listener: TcpListener, host: String, port: u32, peer: Peer) 
     }
 }
 
-async fn accept_unix(listener: UnixListener, origin: Origin, peer: Peer) {
+async fn accept_unix(listener: UnixListener, origin: Origin, peer: ClientHandle) {
     loop {
         if let Ok((stream, _)) = listener.accept().await
             && let Ok(socket) = unix_endpoint(stream)
@@ -176,14 +176,14 @@ async fn accept_unix(listener: UnixListener, origin: Origin, peer: Peer) {
 
 /// A listener of `ssh -R` or `-A`. Its connections outlive it.
 #[derive(Default)]
-pub(crate) struct Listener {
+pub(crate) struct ForwardListener {
     tasks: JoinSet<()>,
     socket_path: Option<PathBuf>,
 }
 
-impl Listener {
+impl ForwardListener {
     /// Listens on loopback whatever `host` is, as sshd does without `GatewayPorts`. Replaces port 0 by a free one.
-    pub(crate) async fn tcp(host: &str, port: &mut u32, peer: Peer) -> io::Result<Self> {
+    pub(crate) async fn tcp(host: &str, port: &mut u32, peer: ClientHandle) -> io::Result<Self> {
         let [v4, v6] = LOOPBACK;
         let first = TcpListener::bind((v4, tcp_port(*port)?)).await?;
         let bound_port = first.local_addr()?.port();
@@ -200,11 +200,11 @@ impl Listener {
         Ok(listener)
     }
 
-    pub(crate) fn unix(path: &str, peer: Peer) -> io::Result<Self> {
+    pub(crate) fn unix(path: &str, peer: ClientHandle) -> io::Result<Self> {
         Self::private_socket(Path::new(path), Origin::Unix(path.to_owned()), peer)
     }
 
-    fn private_socket(path: &Path, origin: Origin, peer: Peer) -> io::Result<Self> {
+    fn private_socket(path: &Path, origin: Origin, peer: ClientHandle) -> io::Result<Self> {
         let socket = UnixSocket::new_stream()?;
         // Linux creates the file with the socket's mode.
         rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
@@ -223,7 +223,7 @@ impl Listener {
     }
 }
 
-impl Drop for Listener {
+impl Drop for ForwardListener {
     fn drop(&mut self) {
         if let Some(path) = &self.socket_path {
             let _ = std::fs::remove_file(path);
@@ -234,12 +234,12 @@ impl Drop for Listener {
 /// The socket in `SSH_AUTH_SOCK`. It lasts as long as the connection, since editors use it after its session has ended.
 pub(crate) struct AgentSocket {
     pub(crate) path: PathBuf,
-    _listener: Listener,
+    _listener: ForwardListener,
     _dir: TempDir,
 }
 
 impl AgentSocket {
-    pub(crate) fn new(peer: Peer) -> io::Result<Self> {
+    pub(crate) fn new(peer: ClientHandle) -> io::Result<Self> {
         let mut builder = tempfile::Builder::new();
         builder
             .prefix("ssh-")
@@ -248,7 +248,7 @@ impl AgentSocket {
         let dir = builder.tempdir_in("/tmp").or_else(|_| builder.tempdir())?;
         let path = dir.path().join("agent");
         Ok(Self {
-            _listener: Listener::private_socket(&path, Origin::Agent, peer)?,
+            _listener: ForwardListener::private_socket(&path, Origin::Agent, peer)?,
             _dir: dir,
             path,
         })

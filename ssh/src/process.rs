@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Child;
 use tokio::sync::{SetOnce, mpsc};
 
-use crate::relay::{Endpoint, Peer, discard};
+use crate::relay::{AsyncDescriptor, ClientHandle, discard};
 use crate::signals;
-use crate::terminal::Terminal;
+use crate::terminal::PseudoTerminal;
 
 /// `SSH_EXTENDED_DATA_STDERR` in RFC 4254.
 pub(crate) const STDERR_STREAM: u32 = 1;
@@ -25,27 +25,30 @@ const DETACH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 type Exit = SetOnce<Option<ExitStatus>>;
 
 enum Output {
-    Terminal(Terminal),
+    PseudoTerminal(PseudoTerminal),
     Pipes {
-        stdout: Arc<Endpoint>,
-        stderr: Arc<Endpoint>,
+        stdout: Arc<AsyncDescriptor>,
+        stderr: Arc<AsyncDescriptor>,
     },
 }
 
-pub(crate) struct Process {
+pub(crate) struct SessionProcess {
     child: Child,
     /// Also the id of its session and process group.
     pid: Pid,
-    stdin: Arc<Endpoint>,
+    stdin: Arc<AsyncDescriptor>,
     output: Output,
 }
 
-impl Process {
-    pub(crate) fn spawn(mut command: Command, terminal: Option<Terminal>) -> io::Result<Self> {
+impl SessionProcess {
+    pub(crate) fn spawn(
+        mut command: Command,
+        terminal: Option<PseudoTerminal>,
+    ) -> io::Result<Self> {
         start_new_session(&mut command, terminal.is_some());
         let (stdin, output) = if let Some(terminal) = terminal {
             attach(&mut command, terminal.slave.try_clone()?)?;
-            (terminal.master.clone(), Output::Terminal(terminal))
+            (terminal.master.clone(), Output::PseudoTerminal(terminal))
         } else {
             let (child_stdin, stdin) = io::pipe()?;
             let (stdout, child_stdout) = io::pipe()?;
@@ -54,8 +57,11 @@ impl Process {
                 .stdin(child_stdin)
                 .stdout(child_stdout)
                 .stderr(child_stderr);
-            let (stdout, stderr) = (Endpoint::new(stdout)?, Endpoint::new(stderr)?);
-            (Endpoint::new(stdin)?, Output::Pipes { stdout, stderr })
+            let (stdout, stderr) = (AsyncDescriptor::new(stdout)?, AsyncDescriptor::new(stderr)?);
+            (
+                AsyncDescriptor::new(stdin)?,
+                Output::Pipes { stdout, stderr },
+            )
         };
         let child = tokio::process::Command::from(command).spawn()?;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
@@ -72,7 +78,7 @@ impl Process {
         self,
         channel: Channel<Msg>,
         signals: mpsc::Receiver<Signal>,
-        mut peer: Peer,
+        mut peer: ClientHandle,
     ) {
         let Self {
             child,
@@ -81,7 +87,7 @@ impl Process {
             output,
         } = self;
         let (mut input, channel) = channel.split();
-        let has_terminal = matches!(output, Output::Terminal(_));
+        let has_terminal = matches!(output, Output::PseudoTerminal(_));
         let (exit, stop_input) = (Exit::new(), SetOnce::new());
         let reap = async {
             let _ = exit.set(wait(child, pid, signals).await);
@@ -143,14 +149,14 @@ async fn finish(channel: &ChannelWriteHalf<Msg>, handle: &Handle, status: Option
 impl Output {
     async fn send(self, channel: &ChannelWriteHalf<Msg>, session: Pid, exit: &Exit) {
         match self {
-            Self::Terminal(terminal) => {
+            Self::PseudoTerminal(terminal) => {
                 let exited = async {
                     exit.wait().await;
                 };
                 terminal.master.send(channel.make_writer(), exited).await;
             }
             Self::Pipes { stdout, stderr } => {
-                let send = async |pipe: &Endpoint, stream| {
+                let send = async |pipe: &AsyncDescriptor, stream| {
                     let writer = channel.make_writer_ext(stream);
                     pipe.send(writer, only_detached_remain(session, exit)).await;
                     let _ = keep_writable(pipe);
@@ -201,7 +207,7 @@ fn has_attached_process(session: Pid) -> io::Result<bool> {
 }
 
 /// If a detached process holds the pipe, gives it a reader that outlives the connection. Its next write would kill it.
-fn keep_writable(pipe: &Endpoint) -> io::Result<()> {
+fn keep_writable(pipe: &AsyncDescriptor) -> io::Result<()> {
     if rustix::io::read(pipe, &mut [0]) == Ok(0) {
         return Ok(());
     }

@@ -16,13 +16,13 @@ const CHUNK_BYTES: usize = 32 << 10;
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 /// The client, for tasks that run beside the connection.
-pub(crate) struct Peer {
+pub(crate) struct ClientHandle {
     pub(crate) handle: Handle,
     /// A channel's own notice of its closing waits behind unread input.
     pub(crate) closed_channels: broadcast::Receiver<ChannelId>,
 }
 
-impl Clone for Peer {
+impl Clone for ClientHandle {
     fn clone(&self) -> Self {
         Self {
             handle: self.handle.clone(),
@@ -31,7 +31,7 @@ impl Clone for Peer {
     }
 }
 
-impl Peer {
+impl ClientHandle {
     /// Waits until the client closes the channel or the connection.
     pub(crate) async fn closes(&mut self, channel: ChannelId) {
         loop {
@@ -45,15 +45,15 @@ impl Peer {
 }
 
 /// This process's end of a pipe, terminal or socket.
-pub(crate) struct Endpoint(AsyncFd<OwnedFd>);
+pub(crate) struct AsyncDescriptor(AsyncFd<OwnedFd>);
 
-impl AsFd for Endpoint {
+impl AsFd for AsyncDescriptor {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-impl Endpoint {
+impl AsyncDescriptor {
     #[allow(unsafe_code)]
     pub(crate) fn new(fd: impl Into<OwnedFd>) -> io::Result<Arc<Self>> {
         let fd = fd.into();

@@ -9,7 +9,7 @@ use russh::keys::{PrivateKey, PublicKeyBase64};
 use russh::server::{Config, start_stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::connection::Connection;
+use crate::connection::ConnectionHandler;
 
 /// russh stalls the connection when a channel's queue is full, and queues a note of each window adjustment behind
 /// unread input. This lets a program write about 100 GB while its input waits. Slots are allocated on demand.
@@ -66,7 +66,7 @@ fn run(
     config.inactivity_timeout = None;
     config.channel_buffer_size = CHANNEL_QUEUE_SLOTS;
     Box::pin(async move {
-        let (_, session) = start_stream(Arc::new(config), stream, Connection::new()).await?;
+        let (_, session) = start_stream(Arc::new(config), stream, ConnectionHandler::new()).await?;
         session.await
     })
 }

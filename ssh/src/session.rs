@@ -9,18 +9,18 @@ use russh::server::Msg;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
-use crate::process::{Process, STDERR_STREAM};
-use crate::relay::{Endpoint, Peer};
+use crate::process::{STDERR_STREAM, SessionProcess};
+use crate::relay::{AsyncDescriptor, ClientHandle};
 use crate::sftp::SftpSession;
 use crate::shell::{self, Variables};
-use crate::terminal::{Terminal, WindowSize};
+use crate::terminal::{PseudoTerminal, WindowSize};
 
 const MAX_VARIABLES: usize = 1024;
 const QUEUED_SIGNALS: usize = 16;
 /// As a shell reports a command that it cannot find.
 const CANNOT_START: u32 = 127;
 
-pub(crate) enum Program<'a> {
+pub(crate) enum SessionProgram<'a> {
     Shell,
     Command(&'a OsStr),
     Sftp,
@@ -30,7 +30,7 @@ pub(crate) struct PendingSession {
     channel: Channel<Msg>,
     /// Added to this process's variables.
     pub(crate) env: Variables,
-    terminal: Option<Terminal>,
+    terminal: Option<PseudoTerminal>,
 }
 
 impl PendingSession {
@@ -50,7 +50,7 @@ impl PendingSession {
             && !value.contains('\0')
     }
 
-    pub(crate) fn set_terminal(&mut self, terminal: Terminal, term: &str) {
+    pub(crate) fn set_terminal(&mut self, terminal: PseudoTerminal, term: &str) {
         if !term.is_empty() {
             self.env.insert("TERM".into(), term.into());
         }
@@ -65,11 +65,15 @@ impl PendingSession {
     }
 
     /// Returns the controls of the process, if one was started.
-    pub(crate) fn start(self, program: Program, peer: Peer) -> Option<RunningSession> {
+    pub(crate) fn start(
+        self,
+        program: SessionProgram,
+        peer: ClientHandle,
+    ) -> Option<RunningSession> {
         let line = match program {
-            Program::Shell => None,
-            Program::Command(line) => Some(line),
-            Program::Sftp => {
+            SessionProgram::Shell => None,
+            SessionProgram::Command(line) => Some(line),
+            SessionProgram::Sftp => {
                 match SftpSession::start() {
                     Ok(sftp) => tokio::spawn(sftp.run(self.channel, peer)),
                     Err(error) => tokio::spawn(report_failure(self.channel, error)),
@@ -82,7 +86,7 @@ impl PendingSession {
             None => Weak::new(),
         };
         let command = shell::command(line, self.env);
-        match command.and_then(|command| Process::spawn(command, self.terminal)) {
+        match command.and_then(|command| SessionProcess::spawn(command, self.terminal)) {
             Ok(process) => {
                 let (signals, requests) = mpsc::channel(QUEUED_SIGNALS);
                 tokio::spawn(process.run(self.channel, requests, peer));
@@ -107,7 +111,7 @@ async fn report_failure(channel: Channel<Msg>, error: io::Error) {
 
 pub(crate) struct RunningSession {
     /// Weak, because closing the terminal is what hangs it up.
-    terminal: Weak<Endpoint>,
+    terminal: Weak<AsyncDescriptor>,
     signals: mpsc::Sender<Signal>,
 }
 

@@ -12,7 +12,7 @@ use rustix::termios::{
     tcsetattr,
 };
 
-use crate::relay::Endpoint;
+use crate::relay::AsyncDescriptor;
 
 #[derive(Clone, Copy)]
 pub(crate) struct WindowSize {
@@ -21,7 +21,7 @@ pub(crate) struct WindowSize {
 }
 
 impl WindowSize {
-    pub(crate) fn apply(self, terminal: &Endpoint) {
+    pub(crate) fn apply(self, terminal: &AsyncDescriptor) {
         // A client that has no terminal of its own sends zeros.
         if self.rows != 0 && self.columns != 0 {
             let _ = berth_host::terminal::resize(terminal, (self.rows, self.columns));
@@ -29,14 +29,14 @@ impl WindowSize {
     }
 }
 
-pub(crate) struct Terminal {
-    pub(crate) master: Arc<Endpoint>,
+pub(crate) struct PseudoTerminal {
+    pub(crate) master: Arc<AsyncDescriptor>,
     /// Stays open, so that a program can close its streams and open `/dev/tty` later.
     pub(crate) slave: OwnedFd,
     pub(crate) path: OsString,
 }
 
-impl Terminal {
+impl PseudoTerminal {
     pub(crate) fn open(size: WindowSize, modes: &[(Pty, u32)]) -> io::Result<Self> {
         let (master, slave) = berth_host::terminal::open((24, 80))?;
         let mut termios = tcgetattr(&slave)?;
@@ -45,7 +45,7 @@ impl Terminal {
         }
         tcsetattr(&slave, OptionalActions::Now, &termios)?;
         let path = OsString::from_vec(rustix::pty::ptsname(&master, Vec::new())?.into_bytes());
-        let master = Endpoint::new(master)?;
+        let master = AsyncDescriptor::new(master)?;
         size.apply(&master);
         Ok(Self {
             master,

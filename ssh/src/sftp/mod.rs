@@ -17,7 +17,7 @@ use russh::server::Msg;
 use russh_sftp::protocol::{Packet, StatusCode};
 use tokio::sync::oneshot;
 
-use crate::relay::{Endpoint, Peer};
+use crate::relay::{AsyncDescriptor, ClientHandle};
 use requests::FileServer;
 
 /// The limits of OpenSSH's server.
@@ -25,7 +25,7 @@ const MAX_PACKET_BYTES: u32 = 256 << 10;
 const MAX_DATA_BYTES: u32 = MAX_PACKET_BYTES - 1024;
 
 pub(crate) struct SftpSession {
-    socket: Arc<Endpoint>,
+    socket: Arc<AsyncDescriptor>,
     result: oneshot::Receiver<io::Result<()>>,
 }
 
@@ -37,12 +37,12 @@ impl SftpSession {
             .name("sftp".to_owned())
             .spawn(move || sender.send(answer_requests(&thread_socket)))?;
         Ok(Self {
-            socket: Endpoint::new(socket)?,
+            socket: AsyncDescriptor::new(socket)?,
             result,
         })
     }
 
-    pub(crate) async fn run(self, channel: Channel<Msg>, mut peer: Peer) {
+    pub(crate) async fn run(self, channel: Channel<Msg>, mut peer: ClientHandle) {
         let (input, output) = channel.split();
         let receive = async {
             self.socket.receive_and_shut_down(input).await;

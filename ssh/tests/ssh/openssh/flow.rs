@@ -18,7 +18,7 @@ fn channels_keep_their_data_across_rekeying() {
 fn stalled_channels_hold_up_no_other_and_use_bounded_memory() {
     let script = r"
         connect; touch work/hold
-        stall='while [ -e ~/../work/hold ]; do sleep 0.05; done; wc -c'
+        stall='cd ~/..; while [ -e work/hold ]; do sleep 0.05; done; wc -c'
         { head -c 20M /dev/zero; touch work/sent; } | ssh job $stall & upload=$!
         ssh job 'head -c 20M /dev/zero; touch sent' | eval $stall & download=$!
         # Hundreds of window adjustments, and then more input, queue behind unread input.
