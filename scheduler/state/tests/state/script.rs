@@ -518,12 +518,10 @@ impl LifecycleScript {
                 job,
                 user: "bob".into(),
             },
-            "used" => crate::usage::usage_report(
-                job,
-                epoch,
-                args.number("idle", 0),
-                args.number("idle", 0),
-            ),
+            "used" => {
+                let idle = args.number("idle", 0);
+                crate::usage::usage_report(job, epoch, idle, idle)
+            }
             "fresh" => Command::RecordFreshStart { job, epoch },
             "expire" => Command::ExpireAttempt { job, epoch },
             "pace" => Command::RecordPace {
@@ -543,8 +541,7 @@ impl LifecycleScript {
                 }
             }
             "order" => {
-                let change = parse_job_change(args);
-                let user = "bob".into();
+                let (change, user) = (parse_job_change(args), "bob".into());
                 Command::ChangeJob(JobCommand { job, change, user })
             }
             "reject" => Command::RejectJob {
