@@ -12,7 +12,9 @@ from pathlib import Path
 
 from docutils import nodes
 from sphinx.application import Sphinx
+from sphinx.util import logging
 
+QUERIES = Path(__file__).with_name("queries.txt")
 #: By the first prefix of a page's name that matches. Guides go before pages that only mention a subject.
 PAGE_WEIGHTS = {
     "index": 0.5,
@@ -46,9 +48,22 @@ def aliases(section: nodes.section) -> list[str]:
     return []
 
 
+def read_queries() -> dict[str, list[str]]:
+    """The queries of each PAGE#ANCHOR in queries.txt."""
+    queries: dict[str, list[str]] = {}
+    target = ""
+    for line in QUERIES.read_text("utf-8").splitlines():
+        if line[:1].isspace():
+            queries.setdefault(target, []).extend(query.strip() for query in line.split(";"))
+        elif line and not line.startswith("#"):
+            target = line.strip()
+    return queries
+
+
 def write_index(app: Sphinx, error: Exception | None) -> None:
     if error:
         return
+    queries = read_queries()
     sections = []
     for page in sorted(app.env.found_docs):
         if "nosearch" in app.env.metadata[page]:
@@ -61,10 +76,13 @@ def write_index(app: Sphinx, error: Exception | None) -> None:
                     "page": app.env.titles[page].astext(),
                     "heading": section[0].astext(),
                     "aliases": aliases(section),
+                    "queries": queries.pop(f"{page}#{section['ids'][0]}", []),
                     "weight": weight,
                     "passages": list(passages(section)),
                 }
             )
+    for target in queries:
+        logging.getLogger(__name__).warning("%s: no section %s. hint: rename or delete its entry", QUERIES, target)
     # A script, because a page on file:// may not fetch JSON.
     Path(app.outdir, "searchindex.js").write_text(f"const SECTIONS = {json.dumps(sections)};\n")
 

@@ -1,22 +1,24 @@
 // Ranks the manual's sections for a question. `SECTIONS` comes from search_index.py, and `Stemmer` from Sphinx.
 //
 // A section's score is the sum of BM25F over all its fields, of its best title and of its best passage. The passage
-// rewards words that stand close together, and finds the one row of a long table that is the answer.
+// rewards words that stand close together, and finds the one row of a long table that is the answer. Titles are the
+// heading, its aliases and the section's entries in queries.txt.
 "use strict";
 
 const MAX_HITS = 20;
+const MAX_CANDIDATES = 60;
 const SYNONYM_WEIGHT = 0.7;
-const PHRASE_WEIGHT = 0.4;
-const TITLE_WEIGHT = 1;
-const PASSAGE_WEIGHT = 0.6;
+const PHRASE_WEIGHT = 0.3;
+const TITLE_WEIGHT = 1.8;
+const PASSAGE_WEIGHT = 0.4;
 // What a word counts in BM25F, where one in the text counts 1.
 const TITLE_COUNT = 3;
 const PAGE_COUNT = 1;
 // BM25's k1 and b.
-const SATURATION = 1.2;
+const SATURATION = 1.6;
 const LENGTH_PENALTY = 0.5;
 // A very rare word in a question is more often a turn of phrase than its subject.
-const MAX_RARITY = 4;
+const MAX_RARITY = 4.5;
 // Common words such as `job` and `not` are all that some questions have.
 const MIN_RARITY = 1;
 
@@ -59,7 +61,7 @@ function indexField(text) {
 }
 
 function indexSection(section) {
-  const titles = [section.heading, ...section.aliases].map(indexField);
+  const titles = [section.heading, ...section.aliases, ...section.queries].map(indexField);
   const passages = section.passages.map(indexField);
   const body = passages.flatMap((passage) => passage.terms);
   const counts = addCounts(new Map(), body, lengthFactor(body.length, 240));
@@ -71,8 +73,11 @@ function indexSection(section) {
 const sections = SECTIONS.filter((section) => section.passages.length > 0).map(indexSection);
 const synonymGroups = SYNONYMS.split(",").map((group) => group.match(/\S+/g).map((entry) => words(entry).join(" ")));
 
+const sectionCounts = new Map();
+for (const section of sections) addCounts(sectionCounts, section.counts.keys(), 1);
+
 function sectionCount(term) {
-  return sections.filter((section) => section.counts.has(term)).length;
+  return sectionCounts.get(term) ?? 0;
 }
 
 function rarity(term) {
@@ -98,10 +103,17 @@ function splitUnknownName(name) {
   return name.replace(/(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z]{2})|(?<=[A-Za-z]{3})(?=\d)/g, " ");
 }
 
+function queryWords(query) {
+  // Elsewhere than at the start of a question, `why` is the command.
+  const question = query.replace(/^\s*why\s+(?=\S)/i, "");
+  const subject = question.replace(PRODUCT_NAMES, "");
+  // In a query as short as `Kueue quota`, the name is part of the subject.
+  return words((words(subject).length > 1 ? subject : question).replace(/[a-z0-9]+/gi, splitUnknownName));
+}
+
 /** Returns a clause for each word and phrase, with the weight of each term that satisfies it. */
 function parseQuery(query) {
-  // Elsewhere than at the start of a question, `why` is the command.
-  const terms = words(query.replace(/^\s*why\s+(?=\S)/i, "").replace(/[a-z0-9]+/gi, splitUnknownName));
+  const terms = queryWords(query);
   const clauses = [];
   for (const term of new Set(terms)) {
     const alternatives = synonyms(term);
@@ -121,7 +133,7 @@ function parseQuery(query) {
     const clause = new Map(alternatives.map((other) => [other, SYNONYM_WEIGHT * weight]));
     clauses.push(clause.set(phrase, weight));
   }
-  return clauses;
+  return clauses.map((clause) => new Map([...clause].filter(([term]) => sectionCount(term) > 0)));
 }
 
 function bm25(counts, clauses) {
@@ -137,19 +149,30 @@ function bm25(counts, clauses) {
   return score;
 }
 
+function totalRarity(terms) {
+  return [...new Set(terms)].reduce((sum, term) => sum + rarity(term), 0);
+}
+
 /** A title counts by the share of its words that were asked for, since the others make it another subject. */
 function scoreTitle(title, clauses) {
   const matches = title.terms.filter((term) => clauses.some((clause) => clause.has(term)));
   if (matches.length === 0) return 0;
-  const covered = new Set(matches.flatMap((term) => term.split(" ")));
-  return (bm25(title.counts, clauses) * covered.size) / new Set(title.words).size;
+  const covered = matches.flatMap((term) => term.split(" "));
+  return (bm25(title.counts, clauses) * totalRarity(covered)) / totalRarity(title.words);
+}
+
+/** The best sections by BM25F alone, since scoring every title and passage of the manual is slow. */
+function candidates(clauses) {
+  return sections
+    .map((section) => ({ section, whole: bm25(section.counts, clauses) }))
+    .filter(({ whole }) => whole > 0)
+    .sort((a, b) => b.section.weight * b.whole - a.section.weight * a.whole)
+    .slice(0, MAX_CANDIDATES);
 }
 
 function search(clauses) {
   const hits = [];
-  for (const section of sections) {
-    const whole = bm25(section.counts, clauses);
-    if (whole === 0) continue;
+  for (const { section, whole } of candidates(clauses)) {
     const bestTitle = Math.max(...section.titles.map((title) => scoreTitle(title, clauses)));
     const scores = section.passages.map((passage) => bm25(passage.counts, clauses));
     const bestPassage = Math.max(...scores);

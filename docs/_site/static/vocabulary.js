@@ -9,8 +9,14 @@ const STOP_WORDS = new Set(
   via want was way we were what where whether which who will with would you your`.split(/\s+/),
 );
 
+// In a question, each of these stands for "the scheduler". In lower case, `berth` is the command.
+const PRODUCT_NAMES = /\b(Berth|Determined|dstack|(HT)?Condor|HyperQueue|Kueue|Nomad|SkyPilot|Volcano)\b/g;
+
 // Stems that are seldom the subject of a question, however rare they are in the manual.
-const WEAK_WORDS = new Set("slurm current exist inform support work wrong".split(" "));
+const WEAK_WORDS = new Set(
+  `slurm hpc appear appropri best caus correct current dure easi easili exist follow go good indic inform instead
+  proper recommend relat say someth still support take tell work wrong`.split(/\s+/),
+);
 
 // The stemmer misses these plurals, and would confuse the others with `queue`, `control`, `terminate` and so on.
 const IRREGULAR_STEMS = {
@@ -50,4 +56,8 @@ const SYNONYMS = `
   raise increase extend, reduce lower decrease shrink, move relocate replace migrate switch, copy transfer upload sync,
   show see view display check list find monitor, request specify select choose ask, bind pin affinity, connect access login,
   estimated predicted expected, multiple several many multi, specific certain particular, remaining left,
-  idle free unused, whole entire exclusive, concurrent simultaneous parallel, past previous old, usage utilisation`;
+  idle free unused, whole entire exclusive, concurrent simultaneous parallel, past previous old, usage utilisation,
+  disable turn-off switch-off, enable turn-on, prevent avoid, configure set-up, disappear vanish missing, zero 0,
+  slow sluggish, fast quick speed, large big huge, early premature, colleague collaborator coworker, share exchange,
+  find identify locate, fix resolve solve repair, compare difference versus vs, simulate emulate, pool node-group,
+  laptop desktop workstation, option flag parameter, ignore not-effect, start initiate, run execute`;

@@ -11,6 +11,7 @@ const ANSWERS = {
   "Do I need synchronized clocks?": /Clocks/,
   walltime: /Time limits/, // by a synonym
   memlock: /systemd/, // by a `search:` comment
+  "How do I avoid a split brain?": /Fencing/, // by queries.txt
   "Why won't my jobs run?": /does not start/,
   NCCL_SOCKET_IFNAME: /NCCL fails/,
   jupy: /Jupyter/,
