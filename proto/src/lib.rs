@@ -33,6 +33,8 @@ pub const MAX_REQUEST_BYTES: usize = 1 << 20;
 pub const MAX_BATCH_JOBS: usize = 1_000;
 /// Largest message that a client, an agent or another master accepts from a master: a page of 1,000 large jobs.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The largest response that gRPC's libraries accept unless they are configured otherwise.
+pub const DEFAULT_RECEIVE_BYTES: usize = 4 << 20;
 /// Largest chunk of a streamed snapshot, backup or other large payload.
 pub const CHUNK_BYTES: usize = 1 << 20;
 

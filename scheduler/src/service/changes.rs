@@ -3,10 +3,12 @@
 //! The master that took the call reads the resource afterwards, so this works under a leader of any version. Nothing
 //! needs redaction: only owners and admins may make these changes, and they see all of the resource.
 
-use berth_api::Request as ApiRequest;
-use berth_proto::{DecodeError, PREFER_HEADER, RETURN_MINIMAL, v1};
-use berth_types::AccessKey;
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
+use berth_proto::{DEFAULT_RECEIVE_BYTES, DecodeError, PREFER_HEADER, RETURN_MINIMAL, v1};
 use berth_types::gateway::KeyUpdate;
+use berth_types::notifications::NotificationChange;
+use berth_types::{AccessKey, SecretChange};
+use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::shared::MasterContext;
@@ -51,6 +53,10 @@ impl MasterContext {
         let mut done: Response<v1::Done> = self.respond(change.clone()).await?;
         // A failed read must not fail the call, or the client would repeat a change that has been made.
         Box::pin(self.add_resource(change, done.get_mut())).await;
+        // For the same reason, the answer must not be too large for the client.
+        if done.get_ref().encoded_len() > DEFAULT_RECEIVE_BYTES {
+            return Ok(Response::new(v1::Done::new(done.into_inner().text)));
+        }
         Ok(done)
     }
 
@@ -74,6 +80,13 @@ impl MasterContext {
                 let pools = v1::ListPoolsResponse::try_from(found).ok()?.pools;
                 done.pool = pools.into_iter().find(|pool| pool.name == name);
             }
+            other => self.add_packed_resource(other, done).await?,
+        }
+        Some(())
+    }
+
+    async fn add_packed_resource(&self, change: ApiRequest, done: &mut v1::Done) -> Option<()> {
+        match change {
             ApiRequest::SetQueue { name, .. } => {
                 let found = self.try_read(ApiRequest::ListQueues).await?;
                 let queues = v1::ListQueuesResponse::try_from(found).ok()?.queues;
@@ -97,6 +110,29 @@ impl MasterContext {
                 let found = self.try_read(ApiRequest::Status).await?;
                 let masters = v1::MembersResponse::try_from(found).ok()?.masters;
                 done.pack("Master", masters.iter().find(|master| master.id == id.0)?);
+            }
+            ApiRequest::ApplyConfig { .. } => {
+                let found = self.try_read(ApiRequest::GetConfig).await?;
+                let config = v1::GetConfigResponse::try_from(found).ok()?;
+                done.pack("GetConfigResponse", &config);
+            }
+            ApiRequest::ChangePolicy { .. } => {
+                let found = self.try_read(ApiRequest::GetPolicy).await?;
+                let mut rollout = v1::PolicyRollout::try_from(found).ok()?;
+                super::policies::complete_rollout(self, &mut rollout).await;
+                done.pack("PolicyRollout", &rollout);
+            }
+            ApiRequest::OrderMessages(NotificationChange::Subscribe { user, .. }) => {
+                let found = self.try_read(ApiRequest::GetSubscription { user }).await?;
+                done.pack("Subscription", &v1::Subscription::try_from(found).ok()?);
+            }
+            ApiRequest::ChangeSecret(SecretChange { user, name, .. }) => {
+                let read = ApiRequest::ListSecrets { user: Some(user) };
+                let ApiResponse::Secrets(secrets) = self.try_read(read).await? else {
+                    return None;
+                };
+                let set_ms = secrets.iter().find(|secret| secret.name == name)?.set_ms;
+                done.pack("SecretInfo", &v1::SecretInfo { name, set_ms });
             }
             _ => {}
         }

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::{caller, denied};
 use super::admission::is_admin;
+use super::changes::ReturnPreference;
 use super::secrets::target_user;
 use crate::shared::MasterContext;
 
@@ -22,6 +23,7 @@ impl v1::messages_server::Messages for NotificationsService {
     ) -> Result<Response<v1::Done>, Status> {
         let user = target_user(&request, &request.get_ref().user)?;
         let is_admin = is_admin(caller(&request).as_deref());
+        let preference = ReturnPreference::of(&request);
         let requested = request.into_inner().notify;
         let notify = requested.map(NotifySettings::try_from).transpose()?;
         crate::audit::set_object(|| Some(format!("messages of {user}")));
@@ -44,7 +46,8 @@ impl v1::messages_server::Messages for NotificationsService {
         }
         let notify = notify.map(Arc::new);
         let change = NotificationChange::Subscribe { user, notify };
-        self.0.respond(ApiRequest::OrderMessages(change)).await
+        let call = ApiRequest::OrderMessages(change);
+        self.0.make_change(call, preference).await
     }
 
     async fn get_subscription(

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::caller;
 use super::admission::supports_version;
+use super::changes::ReturnPreference;
 use crate::inbox::InboxMessage;
 use crate::shared::MasterContext;
 
@@ -28,20 +29,7 @@ impl v1::policies_server::Policies for PoliciesService {
         request: Request<v1::GetPolicyRequest>,
     ) -> Result<Response<v1::PolicyRollout>, Status> {
         let mut rollout: Response<v1::PolicyRollout> = self.0.serve_redacted(request).await?;
-        let stored = stored_rollout(&self.0).await;
-        for artifact in &mut rollout.get_mut().artifacts {
-            // Listings show the first line of the results, which were measured with the retired networks.
-            if let Some(notice) = retirement_notice(&stored, &artifact.version) {
-                artifact.results = format!("{notice}\n\n{}", artifact.results);
-            }
-        }
-        // The shipped model is built into the binary, so the replicated state does not list it.
-        let shipped = PolicyArtifact {
-            version: SHIPPED_ARTIFACT.to_owned(),
-            ..to_policy_artifact(learned::shipped(), Vec::new())
-        };
-        rollout.get_mut().artifacts.insert(0, (&shipped).into());
-        rollout.get_mut().train_objective = self.0.train_objective.into();
+        complete_rollout(&self.0, rollout.get_mut()).await;
         Ok(rollout)
     }
 
@@ -49,6 +37,7 @@ impl v1::policies_server::Policies for PoliciesService {
         &self,
         request: Request<v1::ChangePolicyRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        let preference = ReturnPreference::of(&request);
         let leaf = caller(&request);
         let mut call = ApiRequest::try_from(request.into_inner())?;
         let mut notice = None;
@@ -65,7 +54,7 @@ impl v1::policies_server::Policies for PoliciesService {
                 notice = notice_for_file(&artifact.file);
             }
         }
-        let mut done: Response<v1::Done> = self.0.respond(call).await?;
+        let mut done = self.0.make_change(call, preference).await?;
         if let Some(notice) = notice {
             done.get_mut().text.push_str(&format!("; {notice}"));
         }
@@ -78,6 +67,24 @@ impl v1::policies_server::Policies for PoliciesService {
     ) -> Result<Response<v1::PolicyExplanation>, Status> {
         self.0.serve(request.into_inner()).await
     }
+}
+
+/// Adds what the replica's response lacks.
+pub(super) async fn complete_rollout(shared: &MasterContext, rollout: &mut v1::PolicyRollout) {
+    let stored = stored_rollout(shared).await;
+    for artifact in &mut rollout.artifacts {
+        // Listings show the first line of the results, which were measured with the retired networks.
+        if let Some(notice) = retirement_notice(&stored, &artifact.version) {
+            artifact.results = format!("{notice}\n\n{}", artifact.results);
+        }
+    }
+    // The shipped model is built into the binary, so the replicated state does not list it.
+    let shipped = PolicyArtifact {
+        version: SHIPPED_ARTIFACT.to_owned(),
+        ..to_policy_artifact(learned::shipped(), Vec::new())
+    };
+    rollout.artifacts.insert(0, (&shipped).into());
+    rollout.train_objective = shared.train_objective.into();
 }
 
 /// Returns this master's copy of the rollout, or an empty one if the master is stopping.

@@ -40,7 +40,7 @@ impl v1::queues_server::Queues for QueuesService {
         &self,
         request: Request<v1::ApplyConfigRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.serve_change(request).await
     }
 
     async fn list_teams(

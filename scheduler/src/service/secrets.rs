@@ -14,6 +14,7 @@ use berth_types::{
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, denied};
+use super::changes::ReturnPreference;
 use super::{WRONG_RESPONSE, script_payloads};
 use crate::shared::MasterContext;
 
@@ -114,16 +115,17 @@ impl SecretsService {
         &self,
         change: SecretChange,
         outcome: &str,
+        preference: ReturnPreference,
     ) -> Result<Response<v1::Done>, Status> {
         // Validate before the name enters the log, in case the value was typed into it.
         if let Some(error) = variable_name_error("name", &change.name) {
             return Err(invalid(error));
         }
         let text = format!("secret {} of {} is {outcome}", change.name, change.user);
-        self.0
-            .respond::<v1::Done>(ApiRequest::ChangeSecret(change))
-            .await?;
-        Ok(Response::new(v1::Done::new(text)))
+        let call = ApiRequest::ChangeSecret(change);
+        let mut done = self.0.make_change(call, preference).await?;
+        done.get_mut().text = text;
+        Ok(done)
     }
 }
 
@@ -133,6 +135,7 @@ impl v1::secrets_server::Secrets for SecretsService {
         request: Request<v1::SetSecretRequest>,
     ) -> Result<Response<v1::Done>, Status> {
         let user = target_user(&request, &request.get_ref().user)?;
+        let preference = ReturnPreference::of(&request);
         let v1::SetSecretRequest { name, value, .. } = request.into_inner();
         if !(1..=MAX_SECRET_BYTES).contains(&value.len()) {
             let message = if value.is_empty() {
@@ -153,7 +156,7 @@ impl v1::secrets_server::Secrets for SecretsService {
             sealed,
             replaces: None,
         };
-        self.change(change, "set").await
+        self.change(change, "set", preference).await
     }
 
     async fn delete(
@@ -166,7 +169,8 @@ impl v1::secrets_server::Secrets for SecretsService {
             name: request.into_inner().name,
             ..SecretChange::default()
         };
-        self.change(change, "deleted").await
+        self.change(change, "deleted", ReturnPreference::Minimal)
+            .await
     }
 
     async fn list(
@@ -215,7 +219,8 @@ impl v1::secrets_server::Secrets for SecretsService {
                 // The change is dropped if the user has set a new value meanwhile.
                 replaces: Some(secret.sealed),
             };
-            self.change(change, "resealed").await?;
+            self.change(change, "resealed", ReturnPreference::Minimal)
+                .await?;
         }
         Ok(Response::new(v1::Done::new(text)))
     }

@@ -1,13 +1,20 @@
 //! Tests of the resources that changes return, of watching, and of pages of nodes.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+
 use berth_proto::v1;
+use berth_proto::v1::messages_client::MessagesClient;
+use berth_proto::v1::policies_client::PoliciesClient;
 use berth_proto::v1::queues_client::QueuesClient;
+use berth_proto::v1::secrets_client::SecretsClient;
 use berth_proto::v1::services_client::ServicesClient;
 use prost::Message;
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    DEADLINE, cancel_job, expect_error, job_file, ok, one_master, spec, submit, until,
+    DEADLINE, RunningMaster, cancel_job, configs, expect_error, free_ports, job_file, ok,
+    one_master, spec, submit, until,
 };
 
 fn unpack<M: Message + Default>(done: v1::Done, name: &str) -> M {
@@ -137,5 +144,66 @@ async fn watch_refuses_only_an_id_that_was_never_issued() {
     let error = expect_error(jobs.watch(watch(uncreated + 1))).await;
     assert_eq!(error.kind, berth_types::ErrorKind::NotFound);
     drop(jobs);
+    master.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_return_configuration_and_rollout() {
+    let (_dir, master) = one_master().await;
+    master.wait_until_upgraded().await;
+    let apply = v1::ApplyConfigRequest {
+        config: Some(v1::SiteConfig::default()),
+        ..Default::default()
+    };
+    let done = ok(QueuesClient::new(master.channel()).apply_config(apply)).await;
+    let stored = ok(QueuesClient::new(master.channel()).get_config(v1::GetConfigRequest {})).await;
+    assert_eq!(
+        unpack::<v1::GetConfigResponse>(done, "GetConfigResponse"),
+        stored
+    );
+
+    let mode = Some(v1::policy_mode::Mode::Shadow(v1::policy_mode::Shadow {}));
+    let change = v1::ChangePolicyRequest {
+        change: Some(v1::change_policy_request::Change::Mode(v1::PolicyMode {
+            mode,
+        })),
+        reason: "a trial".into(),
+        user: "ada".into(),
+    };
+    let done = ok(PoliciesClient::new(master.channel()).change(change)).await;
+    let rollout: v1::PolicyRollout = unpack(done, "PolicyRollout");
+    assert_eq!(rollout.reason, "a trial");
+    assert_eq!(rollout.artifacts[0].version, berth_types::SHIPPED_ARTIFACT);
+    master.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_return_secret_and_subscription_without_signing_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = dir.path().join("keys");
+    std::fs::write(&keys, "A".repeat(43) + "=").unwrap();
+    std::fs::set_permissions(&keys, Permissions::from_mode(0o600)).unwrap();
+    let mut config = configs(dir.path(), &free_ports(1)).remove(0);
+    config.users.secret_keys = Some(keys);
+    let master = RunningMaster::start(&config).await;
+    master.wait_until_upgraded().await;
+
+    let secret = v1::SetSecretRequest {
+        user: "ada".into(),
+        name: "TOKEN".into(),
+        value: "dummy".into(),
+    };
+    let done = ok(SecretsClient::new(master.channel()).set(secret)).await;
+    assert_eq!(done.text, "secret TOKEN of ada is set");
+    let info: v1::SecretInfo = unpack(done, "SecretInfo");
+    assert!(info.name == "TOKEN" && info.set_ms > 0, "{info:?}");
+
+    let unsubscribe = v1::SubscribeRequest {
+        user: "ada".into(),
+        notify: None,
+    };
+    let done = ok(MessagesClient::new(master.channel()).subscribe(unsubscribe)).await;
+    let subscription: v1::Subscription = unpack(done, "Subscription");
+    assert_eq!(subscription, v1::Subscription::default());
     master.stop().await;
 }
