@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import os
 import re
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import grpc
 from berth.v1 import jobs_pb2, jobs_pb2_grpc, views_pb2, views_pb2_grpc
-from berth.v1.calls import connect, error_info, new_key
+from berth.v1.calls import connect, connect_async, error_info, new_key
 from cluster import ENVIRONMENTS, ROOT, TlsCluster
 from harness import DEADLINE, Cluster, output, run
 
@@ -61,6 +62,17 @@ class Runtime(unittest.TestCase):
             cluster.kill("m1")
             lost = jobs.Submit.future(request, timeout=DEADLINE).exception()
             self.assertEqual((lost.code(), error_info(lost).reason), (grpc.StatusCode.UNAVAILABLE, ""))
+
+    def test_asyncio_over_tls(self) -> None:
+        async def get_unknown_job(cluster: TlsCluster) -> None:
+            async with connect_async(cluster.addresses[0], cluster.env["BERTH_TLS_DIR"]) as channel:
+                await jobs_pb2_grpc.JobsStub(channel).Get(jobs_pb2.GetJobRequest(job=7), timeout=DEADLINE)
+
+        with TlsCluster() as cluster:
+            cluster.start_all()
+            with self.assertRaises(grpc.aio.AioRpcError) as raised:
+                asyncio.run(get_unknown_job(cluster))
+            self.assertEqual(error_info(raised.exception).reason, "JOB_NOT_FOUND")
 
 
 class Tools(unittest.TestCase):

@@ -9,17 +9,19 @@ import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Any, cast
 
 try:
     import grpc
+    import grpc.aio
     from google.protobuf import any_pb2
 except ImportError as error:
     raise ImportError(f"{error}. hint: install Berth's package with its extra `grpc`") from error
 
 from . import error_pb2
 
-__all__ = ["connect", "error_info", "new_key"]
+__all__ = ["connect", "connect_async", "error_info", "new_key"]
 
 _CHANNEL_OPTIONS = (
     # Listings grow with the cluster.
@@ -45,20 +47,29 @@ def connect(addresses: str | None = None, tls_dir: str | os.PathLike[str] | None
     `addresses` is `HOST:PORT,…` or `unix:PATH`, and `tls_dir` has `ca.pem` and `identity.pem`. They default to
     BERTH_ADDR and BERTH_TLS_DIR. Without a directory the channel is not encrypted, which suits only a local master.
     """
+    return cast("grpc.Channel", _open_channel(grpc, addresses, tls_dir))
+
+
+def connect_async(addresses: str | None = None, tls_dir: str | os.PathLike[str] | None = None) -> grpc.aio.Channel:
+    """Like `connect`, for asyncio. Call it in the event loop that uses the channel."""
+    return cast("grpc.aio.Channel", _open_channel(grpc.aio, addresses, tls_dir))
+
+
+def _open_channel(library: ModuleType, addresses: str | None, tls_dir: str | os.PathLike[str] | None) -> object:
     addresses = addresses or os.environ.get("BERTH_ADDR", "")
     if addresses.startswith("unix:"):
         # By default the authority is the escaped path, which is no valid host name.
-        return grpc.insecure_channel(addresses, [*_CHANNEL_OPTIONS, ("grpc.default_authority", "localhost")])
+        return library.insecure_channel(addresses, [*_CHANNEL_OPTIONS, ("grpc.default_authority", "localhost")])
     # Every master's certificate has this name.
     options = [*_CHANNEL_OPTIONS, ("grpc.default_authority", "master.berth")]
     tls_dir = tls_dir or os.environ.get("BERTH_TLS_DIR")
     if not tls_dir:
-        return grpc.insecure_channel(_target(addresses), options)
+        return library.insecure_channel(_target(addresses), options)
     directory = Path(tls_dir).expanduser()
     identity = (directory / "identity.pem").read_bytes()
     credentials = grpc.ssl_channel_credentials((directory / "ca.pem").read_bytes(), identity, identity)
     options.append(("grpc.ssl_target_name_override", "master.berth"))
-    return grpc.secure_channel(_target(addresses), credentials, options)
+    return library.secure_channel(_target(addresses), credentials, options)
 
 
 def _target(addresses: str) -> str:
