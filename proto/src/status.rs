@@ -1,6 +1,7 @@
 //! Converts an [`ApiError`] to and from a gRPC status whose details hold a `google.rpc.Status` with one
 //! [`ErrorInfo`](v1::ErrorInfo), which is where generic clients look.
 
+use std::borrow::Cow;
 use std::error::Error;
 
 use berth_types::{ApiError, ErrorKind};
@@ -12,6 +13,12 @@ use crate::v1;
 use crate::v1::submit_result::Outcome;
 
 const TYPE_URL: &str = "type.googleapis.com/berth.v1.ErrorInfo";
+/// A status travels in headers. gRPC's libraries take 8 KiB of those, and report an error of their own beyond that.
+const MAX_STATUS_BYTES: usize = 7_500;
+/// Of each text in an error that exceeds `MAX_STATUS_BYTES`.
+const SHORT_TEXT_BYTES: usize = 500;
+/// The most that protobuf's tags and lengths add to a `FieldViolation`.
+const VIOLATION_FRAMING_BYTES: usize = 12;
 
 /// `google.rpc.Status`, which no crate in use here defines.
 #[derive(Clone, PartialEq, Message)]
@@ -72,11 +79,58 @@ fn error_info(error: &ApiError) -> v1::ErrorInfo {
     }
 }
 
+/// The bytes that the texts of `error` take in headers: the message percent-encoded, and everything again in base64.
+fn header_bytes(error: &ApiError) -> usize {
+    let escaped = error
+        .message
+        .bytes()
+        .filter(|byte| !byte.is_ascii_alphanumeric())
+        .count();
+    let mut details = error.reason.len() + error.message.len() + error.hint.len();
+    for (field, problem, hint) in &error.fields {
+        details += field.len() + problem.len() + hint.len() + VIOLATION_FRAMING_BYTES;
+    }
+    error.message.len() + 2 * escaped + details * 4 / 3
+}
+
+/// Cuts out the middle of a long text, which is usually a quoted value.
+fn shorten(text: &str) -> String {
+    if text.len() <= SHORT_TEXT_BYTES {
+        return text.to_owned();
+    }
+    let head_end = text.floor_char_boundary(SHORT_TEXT_BYTES / 2);
+    let tail_start = text.floor_char_boundary(text.len() - SHORT_TEXT_BYTES / 2);
+    format!("{}…{}", &text[..head_end], &text[tail_start..])
+}
+
+/// Shortens the texts of an error that is too large, and keeps as many of its first fields as fit.
+fn fit_into_headers(error: &ApiError) -> Cow<'_, ApiError> {
+    if header_bytes(error) <= MAX_STATUS_BYTES {
+        return Cow::Borrowed(error);
+    }
+    let message = match error.fields.len() {
+        0 | 1 => shorten(&error.message),
+        count => format!("{count} fields are invalid: {}", shorten(&error.message)),
+    };
+    let mut short = ApiError::new(error.kind, &error.reason, message, shorten(&error.hint));
+    for (field, problem, hint) in &error.fields {
+        short
+            .fields
+            .push((shorten(field), shorten(problem), shorten(hint)));
+        if header_bytes(&short) > MAX_STATUS_BYTES {
+            short.fields.pop();
+            break;
+        }
+    }
+    Cow::Owned(short)
+}
+
 pub fn to_status(error: &ApiError) -> Status {
+    let error = fit_into_headers(error);
     let code = grpc_code(error.kind);
     let detail = prost_types::Any {
         type_url: TYPE_URL.to_owned(),
-        value: error_info(error).encode_to_vec(),
+        value: error_info(&error).encode_to_vec(),
     };
     let status = RpcStatus {
         code: code as i32,
@@ -228,6 +282,30 @@ mod tests {
             assert_eq!(from_status(&to_status(&error)), error);
             let in_batch = v1::SubmitResult::new(Err(error.clone()));
             assert_eq!(in_batch.into_result(), Err(error));
+        }
+    }
+
+    #[test]
+    fn large_error_fits_into_default_headers() {
+        for (count, length) in [(1, 50_000), (3, 400), (5_000, 1)] {
+            let text = "ü".repeat(length);
+            let large = ApiError {
+                message: text.repeat(count),
+                fields: vec![("spec.name".into(), text.clone(), text); count],
+                ..error(ErrorKind::InvalidArgument)
+            };
+            let status = to_status(&large);
+            let received = from_status(&status);
+            assert_eq!(received.reason, large.reason);
+            assert_eq!(received.fields[0].0, "spec.name");
+
+            let response = status.into_http::<()>();
+            // HTTP/2 counts 32 more bytes for each header.
+            let sizes = response
+                .headers()
+                .iter()
+                .map(|(name, value)| name.as_str().len() + value.len() + 32);
+            assert!(sizes.sum::<usize>() < 8_000, "{count} fields");
         }
     }
 
