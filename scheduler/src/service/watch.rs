@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use berth_api::{Request, Response};
 use berth_proto::{to_status, v1};
@@ -12,8 +13,11 @@ use tokio::sync::broadcast::error::RecvError;
 use tonic::Status;
 
 use super::privacy::ResponseRedactor;
-use super::{ResponseStream, WRONG_RESPONSE};
+use super::{ResponseStream, WRONG_RESPONSE, no_leader};
 use crate::shared::MasterContext;
+
+/// A silent stream fails once two checks in a row find no leader, so it outlasts an election.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 struct EventWatcher {
     shared: MasterContext,
@@ -61,6 +65,7 @@ pub(super) async fn watch(
 
 impl EventWatcher {
     async fn next(&mut self) -> Result<Option<v1::Event>, Status> {
+        let mut was_leaderless = false;
         loop {
             if let Some(mut event) = self.ready.pop_front() {
                 if let Some(redactor) = &mut self.redactor {
@@ -73,7 +78,18 @@ impl EventWatcher {
                 self.read_page().await?;
                 continue;
             }
-            match self.live.recv().await {
+            let waiting = tokio::time::timeout(LEADER_CHECK_INTERVAL, self.live.recv());
+            let Ok(received) = waiting.await else {
+                // A master that is cut off from the others gets no events, but still answers the client's pings.
+                let is_leaderless = self.shared.leader.borrow().current.is_none();
+                if is_leaderless && was_leaderless {
+                    return Err(no_leader());
+                }
+                was_leaderless = is_leaderless;
+                continue;
+            };
+            was_leaderless = false;
+            match received {
                 Ok(events) => self.on_live(&events),
                 // The watcher lagged behind. Recover the missed events from pages.
                 Err(RecvError::Lagged(_)) => self.is_catching_up = self.next_seq > 0,

@@ -207,3 +207,14 @@ async fn changes_return_secret_and_subscription_without_signing_key() {
     assert_eq!(subscription, v1::Subscription::default());
     master.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_fails_on_a_master_without_a_quorum() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = configs(dir.path(), &free_ports(3)).remove(0);
+    let master = RunningMaster::start(&config).await;
+    let mut events = ok(master.jobs().watch(v1::WatchRequest::default())).await;
+    assert_eq!(expect_error(events.message()).await.reason, "NO_LEADER");
+    drop(events);
+    master.stop().await;
+}
