@@ -4,7 +4,10 @@
 
 /// Returns the number of fields that a struct or variant had in 0.1.0, or `None` if it did not exist.
 pub(crate) fn field_count(name: &str, variant: &str) -> Option<usize> {
-    let found = FIELDS.binary_search_by(|(n, v, _)| (*n, *v).cmp(&(name, variant)));
+    // Names differ early, so a loop over their bytes is faster than calling `memcmp`.
+    let compare = |a: &str, b: &str| a.bytes().cmp(b.bytes());
+    let found =
+        FIELDS.binary_search_by(|(n, v, _)| compare(n, name).then_with(|| compare(v, variant)));
     let (_, _, count) = FIELDS[found.ok()?];
     Some(count)
 }

@@ -21,7 +21,7 @@ mod read;
 mod write;
 
 use serde::Serialize;
-use serde::de::Deserialize;
+use serde::de::{Deserialize, Error as _};
 use thiserror::Error;
 
 /// How records are written.
@@ -33,15 +33,23 @@ pub enum RecordLayout {
     Fixed,
 }
 
-/// A failure to decode or encode a value.
+/// A failure to decode a value. It is one pointer, because each field of each record returns a `Result` with it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum RecordError {
-    /// Bytes are missing, or a number is out of range.
-    #[error(transparent)]
-    Bytes(#[from] postcard::Error),
-    /// A custom error from a type's serde implementation, or trailing bytes.
-    #[error("{0}")]
-    Type(String),
+#[error("{0}")]
+pub struct RecordError(Box<Box<str>>);
+
+impl serde::de::Error for RecordError {
+    #[cold]
+    fn custom<T: std::fmt::Display>(message: T) -> Self {
+        Self(Box::new(message.to_string().into()))
+    }
+}
+
+impl From<postcard::Error> for RecordError {
+    #[cold]
+    fn from(error: postcard::Error) -> Self {
+        Self::custom(error)
+    }
 }
 
 /// Encodes a value.
@@ -107,6 +115,9 @@ pub fn from_slice<'de, T: Deserialize<'de>>(
 ) -> Result<T, RecordError> {
     match take_from_slice(layout, bytes)? {
         (value, []) => Ok(value),
-        (_, rest) => Err(RecordError::Type(format!("{} bytes too many", rest.len()))),
+        (_, rest) => Err(RecordError::custom(format!(
+            "{} bytes too many",
+            rest.len()
+        ))),
     }
 }

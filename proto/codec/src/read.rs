@@ -1,7 +1,5 @@
 //! The serde deserialiser, for both layouts. The crate's documentation describes the format.
 
-use std::fmt::Display;
-
 use serde::de::{
     self, Deserialize, DeserializeSeed, EnumAccess, IntoDeserializer, MapAccess, SeqAccess,
     VariantAccess, Visitor,
@@ -326,11 +324,5 @@ impl<'de> VariantAccess<'de> for VariantDecoder<'_, 'de> {
         let variant = self.variants.get(self.index as usize).unwrap_or(&"");
         self.reader
             .read_record(self.name, variant, fields.len(), visitor)
-    }
-}
-
-impl de::Error for RecordError {
-    fn custom<T: Display>(message: T) -> Self {
-        Self::Type(message.to_string())
     }
 }

@@ -8,12 +8,16 @@ use serde::ser::{
     SerializeTuple, SerializeTupleStruct, SerializeTupleVariant,
 };
 
-use crate::{RecordError, RecordLayout, fixed};
+use crate::{RecordLayout, fixed};
 
 /// Bytes reserved for a record's length prefix. Most lengths fit into seven bits.
 const MIN_PREFIX: usize = 1;
 /// Bytes of the longest varint.
 const MAX_PREFIX: usize = 10;
+
+/// Has no values, so that the derived code of every type needs no error paths. Only a bug makes encoding fail.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EncodeError {}
 
 pub(crate) struct RecordEncoder {
     layout: RecordLayout,
@@ -56,9 +60,7 @@ impl RecordEncoder {
     }
 
     pub(crate) fn encode<T: Serialize + ?Sized>(&mut self, value: &T) {
-        value
-            .serialize(self)
-            .expect("records have no skipped fields and no sequences of unknown length");
+        let Ok(()) = value.serialize(self);
     }
 
     pub(crate) fn is_lossy(&self) -> bool {
@@ -70,15 +72,16 @@ impl RecordEncoder {
     }
 
     /// Encodes a primitive with postcard.
-    fn write_primitive<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), RecordError> {
+    fn write_primitive<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
         let output = AppendFlavor(&mut self.bytes);
-        value.serialize(&mut postcard::Serializer { output })?;
-        Ok(())
+        value
+            .serialize(&mut postcard::Serializer { output })
+            .map_err(ser::Error::custom)
     }
 
-    fn write_length(&mut self, length: Option<usize>) -> Result<(), RecordError> {
-        let length = length.ok_or(postcard::Error::SerializeSeqLengthUnknown)?;
-        self.write_primitive(&length)
+    fn write_length(&mut self, length: Option<usize>) -> Result<(), EncodeError> {
+        let length = length.expect("records have no sequences of unknown length");
+        ser::Serializer::serialize_u64(self, length as u64)
     }
 
     /// Starts a struct or struct variant that has `fields` fields in this version. `variant` is empty for a struct.
@@ -92,6 +95,7 @@ impl RecordEncoder {
             self.bytes.extend([0; MIN_PREFIX]);
         }
         FieldEncoder {
+            may_omit: remaining < fields || !self.omit_if_zero.is_empty(),
             writer: self,
             start,
             remaining,
@@ -106,6 +110,7 @@ pub(crate) struct FieldEncoder<'a> {
     start: usize,
     /// Number of fields that the layout still expects. Any further ones are omitted.
     remaining: usize,
+    may_omit: bool,
 }
 
 impl FieldEncoder<'_> {
@@ -113,24 +118,23 @@ impl FieldEncoder<'_> {
         &mut self,
         name: &str,
         value: &T,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), EncodeError> {
         // A field is written even if it will be omitted, because only its bytes show whether it is zero.
         let start = self.writer.bytes.len();
         value.serialize(&mut *self.writer)?;
-        if !self.writer.omit_if_zero.is_empty() {
-            self.omit_if_listed_and_zero(name, start);
-        }
-        match self.remaining.checked_sub(1) {
-            Some(remaining) => self.remaining = remaining,
-            None => self.omit_field(start),
+        if self.may_omit {
+            self.filter_field(name, start);
         }
         Ok(())
     }
 
-    #[inline(never)]
-    fn omit_if_listed_and_zero(&mut self, name: &str, start: usize) {
+    fn filter_field(&mut self, name: &str, start: usize) {
         if self.writer.bytes[start..] == [0] && self.writer.omit_if_zero.contains(&name) {
             self.writer.bytes.truncate(start);
+        }
+        match self.remaining.checked_sub(1) {
+            Some(remaining) => self.remaining = remaining,
+            None => self.omit_field(start),
         }
     }
 
@@ -142,7 +146,7 @@ impl FieldEncoder<'_> {
     }
 
     /// Fills in the length prefix, if the layout has one.
-    fn finish(self) -> Result<(), RecordError> {
+    fn finish(self) -> Result<(), EncodeError> {
         if self.writer.layout == RecordLayout::Fixed {
             return Ok(());
         }
@@ -154,7 +158,7 @@ impl FieldEncoder<'_> {
             return Ok(());
         }
         let mut buffer = [0; MAX_PREFIX];
-        let prefix = postcard::to_slice(&length, &mut buffer)?;
+        let prefix = postcard::to_slice(&length, &mut buffer).expect("any varint fits");
         // The prefix exceeds the reserved space, so shift the body.
         let body = self.start + MIN_PREFIX;
         bytes.resize(bytes.len() + prefix.len() - MIN_PREFIX, 0);
@@ -166,7 +170,7 @@ impl FieldEncoder<'_> {
 
 macro_rules! serialize_primitives {
     ($($name:ident: $type:ty),*) => {
-        $(fn $name(self, value: $type) -> Result<(), RecordError> {
+        $(fn $name(self, value: $type) -> Result<(), EncodeError> {
             self.write_primitive(&value)
         })*
     };
@@ -174,7 +178,7 @@ macro_rules! serialize_primitives {
 
 impl<'a> ser::Serializer for &'a mut RecordEncoder {
     type Ok = ();
-    type Error = RecordError;
+    type Error = EncodeError;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
@@ -184,37 +188,54 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
     type SerializeStructVariant = FieldEncoder<'a>;
 
     serialize_primitives! {
-        serialize_bool: bool, serialize_char: char, serialize_str: &str,
+        serialize_bool: bool, serialize_char: char,
         serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128,
-        serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128,
+        serialize_u8: u8, serialize_u16: u16, serialize_u128: u128,
         serialize_f32: f32, serialize_f64: f64
+    }
+
+    fn serialize_u32(self, value: u32) -> Result<(), EncodeError> {
+        self.serialize_u64(value.into())
+    }
+
+    fn serialize_u64(self, value: u64) -> Result<(), EncodeError> {
+        // Most numbers and lengths take one byte.
+        if value < 0x80 {
+            self.bytes.push(value as u8);
+            return Ok(());
+        }
+        self.write_primitive(&value)
+    }
+
+    fn serialize_str(self, text: &str) -> Result<(), EncodeError> {
+        self.serialize_bytes(text.as_bytes())
     }
 
     fn is_human_readable(&self) -> bool {
         false
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), RecordError> {
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.write_length(Some(bytes.len()))?;
         self.bytes.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn serialize_none(self) -> Result<(), RecordError> {
+    fn serialize_none(self) -> Result<(), EncodeError> {
         self.bytes.push(0);
         Ok(())
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), RecordError> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), EncodeError> {
         self.bytes.push(1);
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Result<(), RecordError> {
+    fn serialize_unit(self) -> Result<(), EncodeError> {
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Result<(), RecordError> {
+    fn serialize_unit_struct(self, _: &'static str) -> Result<(), EncodeError> {
         Ok(())
     }
 
@@ -223,7 +244,7 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
         _: &'static str,
         index: u32,
         _: &'static str,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), EncodeError> {
         self.write_primitive(&index)
     }
 
@@ -231,7 +252,7 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
         self,
         _: &'static str,
         value: &T,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), EncodeError> {
         value.serialize(self)
     }
 
@@ -241,21 +262,21 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
         index: u32,
         _: &'static str,
         value: &T,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), EncodeError> {
         self.write_primitive(&index)?;
         value.serialize(self)
     }
 
-    fn serialize_seq(self, length: Option<usize>) -> Result<Self, RecordError> {
+    fn serialize_seq(self, length: Option<usize>) -> Result<Self, EncodeError> {
         self.write_length(length)?;
         Ok(self)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Self, RecordError> {
+    fn serialize_tuple(self, _: usize) -> Result<Self, EncodeError> {
         Ok(self)
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, RecordError> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, EncodeError> {
         Ok(self)
     }
 
@@ -265,12 +286,12 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
         index: u32,
         _: &'static str,
         _: usize,
-    ) -> Result<Self, RecordError> {
+    ) -> Result<Self, EncodeError> {
         self.write_primitive(&index)?;
         Ok(self)
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Self, RecordError> {
+    fn serialize_map(self, length: Option<usize>) -> Result<Self, EncodeError> {
         self.write_length(length)?;
         Ok(self)
     }
@@ -279,7 +300,7 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
         self,
         name: &'static str,
         fields: usize,
-    ) -> Result<FieldEncoder<'a>, RecordError> {
+    ) -> Result<FieldEncoder<'a>, EncodeError> {
         Ok(self.begin_record(name, "", fields))
     }
 
@@ -289,7 +310,7 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
         index: u32,
         variant: &'static str,
         fields: usize,
-    ) -> Result<FieldEncoder<'a>, RecordError> {
+    ) -> Result<FieldEncoder<'a>, EncodeError> {
         self.write_primitive(&index)?;
         Ok(self.begin_record(name, variant, fields))
     }
@@ -299,13 +320,13 @@ macro_rules! impl_sequence_traits {
     ($($trait:ident: $method:ident),*) => {
         $(impl $trait for &mut RecordEncoder {
             type Ok = ();
-            type Error = RecordError;
+            type Error = EncodeError;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), RecordError> {
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
                 value.serialize(&mut **self)
             }
 
-            fn end(self) -> Result<(), RecordError> {
+            fn end(self) -> Result<(), EncodeError> {
                 Ok(())
             }
         })*
@@ -319,17 +340,17 @@ impl_sequence_traits! {
 
 impl SerializeMap for &mut RecordEncoder {
     type Ok = ();
-    type Error = RecordError;
+    type Error = EncodeError;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), RecordError> {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), EncodeError> {
         key.serialize(&mut **self)
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), RecordError> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
         value.serialize(&mut **self)
     }
 
-    fn end(self) -> Result<(), RecordError> {
+    fn end(self) -> Result<(), EncodeError> {
         Ok(())
     }
 }
@@ -338,21 +359,21 @@ macro_rules! impl_record_traits {
     ($($trait:ident),*) => {
         $(impl $trait for FieldEncoder<'_> {
             type Ok = ();
-            type Error = RecordError;
+            type Error = EncodeError;
 
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
                 name: &'static str,
                 value: &T,
-            ) -> Result<(), RecordError> {
+            ) -> Result<(), EncodeError> {
                 self.write_field(name, value)
             }
 
-            fn skip_field(&mut self, name: &'static str) -> Result<(), RecordError> {
-                Err(ser::Error::custom(format!("field `{name}` has to be written, because its position is its number")))
+            fn skip_field(&mut self, name: &'static str) -> Result<(), EncodeError> {
+                panic!("field `{name}` has to be written, because its position is its number")
             }
 
-            fn end(self) -> Result<(), RecordError> {
+            fn end(self) -> Result<(), EncodeError> {
                 self.finish()
             }
         })*
@@ -361,8 +382,8 @@ macro_rules! impl_record_traits {
 
 impl_record_traits! { SerializeStruct, SerializeStructVariant }
 
-impl ser::Error for RecordError {
+impl ser::Error for EncodeError {
     fn custom<T: Display>(message: T) -> Self {
-        Self::Type(message.to_string())
+        panic!("a record cannot be encoded: {message}")
     }
 }
