@@ -42,9 +42,9 @@ fn decode_brief(bytes: &Bytes) -> Result<JobBrief, DecodeError> {
     decode_message::<v1::JobBrief>(bytes, "briefs").map(Into::into)
 }
 
-fn decode_message<M: Message + Default>(bytes: &[u8], field: &str) -> Result<M, DecodeError> {
+fn decode_message<M: Message + Default>(bytes: &Bytes, field: &str) -> Result<M, DecodeError> {
     let hint = "client and master may be of different versions";
-    M::decode(bytes).map_err(|error| DecodeError::new(field, error.to_string(), hint))
+    M::decode(bytes.clone()).map_err(|error| DecodeError::new(field, error.to_string(), hint))
 }
 
 /// Encodes a [`v1::ListJobsResponse`], converting one entry at a time.

@@ -1,7 +1,7 @@
 //! The unary methods of `berth.v1` as typed constants, and the codec of all stubs.
 //!
 //! prost's code is generic over the buffer, so every crate that sends a message would compile it again. Behind [`Wire`]
-//! it is compiled once, here.
+//! it is compiled once, here, for `Vec` and `Bytes`. tonic's own buffers cost a function call for each number.
 
 use std::marker::PhantomData;
 
@@ -31,11 +31,13 @@ macro_rules! wire {
     ($message:ty) => {
         impl Wire for $message {
             fn write(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-                prost::Message::encode(self, buffer).map_err(|error| internal(&error))
+                buffer.put_slice(&prost::Message::encode_to_vec(self));
+                Ok(())
             }
 
             fn read(buffer: &mut DecodeBuf<'_>) -> Result<Self, Status> {
-                prost::Message::decode(buffer).map_err(|error| internal(&error))
+                let bytes = buffer.copy_to_bytes(buffer.remaining());
+                prost::Message::decode(bytes).map_err(|error| internal(&error))
             }
         }
     };
