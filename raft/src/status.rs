@@ -70,4 +70,6 @@ pub struct LogSize {
     pub bytes: u64,
     pub entries_since_snapshot: u64,
     pub bytes_since_snapshot: u64,
+    /// The size of the latest snapshot.
+    pub snapshot_bytes: u64,
 }

@@ -84,6 +84,10 @@ impl LogTail {
             bytes: self.bytes,
             entries_since_snapshot: entries.saturating_sub(covered),
             bytes_since_snapshot: self.bytes.saturating_sub(self.bytes_covered),
+            snapshot_bytes: self
+                .snapshot
+                .as_ref()
+                .map_or(0, |snapshot| snapshot.data.len() as u64),
         }
     }
 

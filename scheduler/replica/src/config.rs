@@ -44,7 +44,7 @@ pub struct ReplicaConfig {
     pub forward_retry_ms: u64,
     /// Applied entries between snapshots.
     pub snapshot_entries: u64,
-    /// Log bytes between snapshots.
+    /// Log bytes between snapshots, unless the last snapshot was larger.
     pub snapshot_bytes: u64,
     /// Entries kept behind a snapshot for followers that lag.
     pub keep_entries: u64,

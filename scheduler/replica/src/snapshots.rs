@@ -34,8 +34,10 @@ impl Replica {
     /// Requests a snapshot if the log has grown enough, and none is being encoded already.
     pub(super) fn maybe_snapshot(&mut self, out: &mut Vec<Effect>) {
         let size = self.raft.log_size();
+        // At a fixed interval, the snapshots of a growing queue would take quadratic time.
+        let interval_bytes = self.config.snapshot_bytes.max(size.snapshot_bytes);
         let due = size.entries_since_snapshot >= self.config.snapshot_entries
-            || size.bytes_since_snapshot >= self.config.snapshot_bytes;
+            || size.bytes_since_snapshot >= interval_bytes;
         if due
             && self.snapshot_index.is_none()
             && self.stopped.is_none()
