@@ -124,7 +124,13 @@ fn similarity_keys(job: &Job) -> [SimilarityKey; 7] {
 
 /// Strips counters from a job name: `bert-large_017` and `bert-large_18` are one family.
 pub fn family_name(name: &str) -> String {
-    let letters = name.chars().filter(|c| !c.is_ascii_digit());
-    let text: String = letters.flat_map(char::to_lowercase).collect();
+    let mut text = String::with_capacity(name.len());
+    for letter in name.chars().filter(|c| !c.is_ascii_digit()) {
+        if letter.is_ascii() {
+            text.push(letter.to_ascii_lowercase());
+        } else {
+            text.extend(letter.to_lowercase());
+        }
+    }
     text.trim_matches(|c: char| !c.is_alphanumeric()).to_owned()
 }

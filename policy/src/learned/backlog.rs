@@ -3,6 +3,7 @@
 //!
 //! The backlog also feeds each change of a job to the learned models, whose predictions [`JobPredictor`] serves.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -238,7 +239,14 @@ impl JobBacklog {
     fn update(&mut self, job: &Job, view: &ClusterSnapshot) {
         let worked_ms = duration::worked_ms(job, view.now_ms);
         let bucket = runtime_bucket(worked_ms);
-        let previous = self.entries.get(&job.id).cloned();
+        // New jobs have the highest ids, which take the longest to search for.
+        let may_be_known = self
+            .entries
+            .last_key_value()
+            .is_some_and(|(last, _)| job.id <= *last);
+        let previous = may_be_known
+            .then(|| self.entries.get(&job.id).cloned())
+            .flatten();
         let class = match &previous {
             Some(entry) => entry.group.class,
             None => RuntimeClass::for_job(job, view),
@@ -373,17 +381,21 @@ impl JobBacklog {
             return group;
         }
         self.waiting_milligpu += job.spec.min_milligpu();
-        if self.groups.len() >= MAX_GROUPS && !self.groups.contains_key(&group) {
-            let shared = self.groups.entry(Arc::new(group.without_class()));
-            self.rank_cache.invalidate(shared.key());
-            shared.or_default().insert(job.id);
-            return group;
+        let is_full = self.groups.len() >= MAX_GROUPS;
+        let (own_key, filed) = match self.groups.entry(group) {
+            Entry::Vacant(absent) if is_full => {
+                let group = absent.into_key();
+                let shared = Arc::new(group.without_class());
+                (group, self.groups.entry(shared))
+            }
+            entry => (Arc::clone(entry.key()), entry),
+        };
+        // A group ranks by its first job.
+        if !matches!(&filed, Entry::Occupied(jobs) if jobs.get().first() < Some(&job.id)) {
+            self.rank_cache.invalidate(filed.key());
         }
-        self.rank_cache.invalidate(&group);
-        let entry = self.groups.entry(group);
-        let shared = Arc::clone(entry.key());
-        entry.or_default().insert(job.id);
-        shared
+        filed.or_default().insert(job.id);
+        own_key
     }
 
     fn set_surplus(&mut self, id: JobId, milligpu: u64) {

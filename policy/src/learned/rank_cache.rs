@@ -1,6 +1,6 @@
 //! Caches the ranks of pending groups between rounds, so that with thousands of groups a round reads only the best.
 //!
-//! A group is re-ranked when its jobs change, and all groups are refreshed in rotation. A stale rank affects only when
+//! A group is re-ranked when its first job changes, and all groups are refreshed in rotation. A stale rank affects only when
 //! its group is read.
 
 use std::cmp::Reverse;
@@ -41,7 +41,7 @@ pub(super) struct RankCache {
 }
 
 impl RankCache {
-    /// Marks `group` for re-ranking after a job has joined or left it.
+    /// Marks `group` for re-ranking after its first job may have changed.
     pub(super) fn invalidate(&mut self, group: &PendingGroupKey) {
         if self.refreshed_ms.is_some() {
             self.remove(group);
