@@ -169,6 +169,7 @@ impl TestClient {
             let opening = jobs.watch(v1::WatchRequest {
                 from_seq: 0,
                 job: Some(job),
+                require_leader: false,
             });
             if let Ok(Ok(stream)) = timeout(EVENT_TIMEOUT, opening).await {
                 events = Some(stream.into_inner());

@@ -143,6 +143,7 @@ impl Client {
         let request = v1::WatchRequest {
             from_seq,
             job: job.map(|j| j.0),
+            require_leader: false,
         };
         self.call(move |c| async move { jobs_stub(c).watch(request).await })
     }

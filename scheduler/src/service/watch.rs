@@ -16,13 +16,14 @@ use super::privacy::ResponseRedactor;
 use super::{ResponseStream, WRONG_RESPONSE, no_leader};
 use crate::shared::MasterContext;
 
-/// A silent stream fails once two checks in a row find no leader, so it outlasts an election.
+/// With `require_leader`, a stream fails once two checks in a row find no leader, so it outlasts an election.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 struct EventWatcher {
     shared: MasterContext,
     live: broadcast::Receiver<Arc<Vec<Arc<ClusterEvent>>>>,
     job: Option<JobId>,
+    requires_leader: bool,
     /// First sequence number not yet delivered; 0 until the first event if only new events were requested.
     next_seq: u64,
     /// If true, pages are read until one is empty, before returning to live events.
@@ -49,6 +50,7 @@ pub(super) async fn watch(
         shared,
         live,
         job: request.job.map(JobId),
+        requires_leader: request.require_leader,
         next_seq: request.from_seq,
         is_catching_up: request.from_seq > 0,
         ready: VecDeque::new(),
@@ -82,7 +84,7 @@ impl EventWatcher {
             let Ok(received) = waiting.await else {
                 // A master that is cut off from the others gets no events, but still answers the client's pings.
                 let is_leaderless = self.shared.leader.borrow().current.is_none();
-                if is_leaderless && was_leaderless {
+                if self.requires_leader && is_leaderless && was_leaderless {
                     return Err(no_leader());
                 }
                 was_leaderless = is_leaderless;

@@ -137,6 +137,7 @@ async fn watch_refuses_only_an_id_that_was_never_issued() {
     let watch = |job| v1::WatchRequest {
         from_seq: 0,
         job: Some(job),
+        require_leader: false,
     };
     for job in [finished, array, uncreated] {
         drop(ok(jobs.watch(watch(job))).await);
@@ -213,7 +214,11 @@ async fn watch_fails_on_a_master_without_a_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let config = configs(dir.path(), &free_ports(3)).remove(0);
     let master = RunningMaster::start(&config).await;
-    let mut events = ok(master.jobs().watch(v1::WatchRequest::default())).await;
+    let request = v1::WatchRequest {
+        require_leader: true,
+        ..Default::default()
+    };
+    let mut events = ok(master.jobs().watch(request)).await;
     assert_eq!(expect_error(events.message()).await.reason, "NO_LEADER");
     drop(events);
     master.stop().await;

@@ -52,6 +52,7 @@ async fn events_are_replayed_and_then_live() {
         let replay = v1::WatchRequest {
             from_seq: 1,
             job: Some(first),
+            require_leader: false,
         };
         let mut events = ok(jobs.watch(replay)).await;
         let cancel = v1::CancelJobRequest {

@@ -82,6 +82,7 @@ async fn follower_forwards_calls_and_streams() {
         let replay = v1::WatchRequest {
             from_seq: 1,
             job: None,
+            require_leader: false,
         };
         let mut events = ok(jobs.watch(replay)).await;
         let mut agent = FakeAgent::connect(leader.channel(), &node("n1", 1)).await;

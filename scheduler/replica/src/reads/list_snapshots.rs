@@ -4,14 +4,15 @@
 use std::collections::VecDeque;
 
 use berth_api::Request;
+use berth_state::query;
 use berth_types::{ApiError, ErrorKind};
 
 use super::lists::{SNAPSHOT_ID_MASK, snapshot_id};
-use super::{HISTORY_PAGE, ReadSnapshot};
+use super::{HISTORY_PAGE, ReadSnapshot, page_size};
 use crate::leader::Leader;
 
 /// A snapshot keeps the records alive that have been replaced since.
-const MAX_SNAPSHOTS: usize = 16;
+const MAX_SNAPSHOTS: usize = 128;
 const LIFETIME_MS: u64 = 120_000;
 
 #[derive(Default)]
@@ -42,6 +43,11 @@ impl Leader<'_> {
         let mut snapshot = self.snapshot();
         let token = match request {
             Request::ListJobs(filter) if filter.snapshot && filter.in_queue_order => {
+                let fits_one_page =
+                    query::candidate_count(self.state, filter) < page_size(filter.limit) as usize;
+                if filter.page_token.is_none() && fits_one_page {
+                    return Ok(snapshot);
+                }
                 filter.page_token
             }
             _ => return Ok(snapshot),

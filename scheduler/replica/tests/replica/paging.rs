@@ -55,6 +55,16 @@ fn snapshot_in_queue_order_lists_each_job_once_or_expires() {
     };
     filter.page_token = next;
 
+    // Lists of one page keep no snapshot, and so evict none.
+    let one_page = JobFilter {
+        page_token: None,
+        limit: 100,
+        ..filter.clone()
+    };
+    for _ in 0..200 {
+        assert_eq!(cluster.list_all_pages(one_page.clone()).ids, queued);
+    }
+
     // Every other job moves up by one.
     cluster.expect_done(cancel_request(queued[0], "ada"));
     cluster.submit(gang(1));
