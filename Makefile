@@ -37,6 +37,8 @@ PHASES  := MAKE=$(MAKE) tests/tiers/phases
 # Not `cargo xtask`: with -p its dependencies have other features, and would be built once more.
 XTASK   := $(CARGO) run --quiet --locked --bin xtask --
 NEXTEST := $(CARGO) nextest run --locked
+# The trainer has a suite of its own.
+TESTED  := --workspace --exclude berth-train
 TORCH   := --features berth-train/torch
 # Runs Node in the page's folder, with the programs of a profile first on the PATH.
 NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$$PATH" env -C ui/web node
@@ -245,17 +247,17 @@ rust-lint:
 	@$(XTASK) lints
 
 fast-tests: nextest
-	@$(NEXTEST) --lib --status-level slow
+	@$(NEXTEST) $(TESTED) --lib --status-level slow
 
 # Tests with real processes start the binaries. They are built together, so that they have the same features.
 build:
-	@$(MAKE) $(STAMP) & $(CARGO) build --locked $(addprefix --bin ,berth berth-scheduler berth-agent berth-sim) --tests; wait $$!
+	@$(MAKE) $(STAMP) & $(CARGO) build --locked $(TESTED) $(addprefix --bin ,berth berth-scheduler berth-agent berth-sim) --tests; wait $$!
 
 doc-tests:
 	@$(CARGO) test --quiet --locked --doc
 
 rust-tests: nextest
-	@$(NEXTEST) --tests
+	@$(NEXTEST) $(TESTED) --tests
 
 licences: .deps/tools/bin/cargo-deny
 	@$(XTASK) deny
