@@ -157,7 +157,8 @@ mod tests {
             groups: vec![GroupSpec {
                 command,
                 ..GroupSpec::default()
-            }],
+            }]
+            .into(),
             ..JobSpec::default()
         };
         let upload = Some(DirectoryUpload {

@@ -215,8 +215,10 @@ fn gang_spec(workers: u32) -> JobSpec {
     JobSpec {
         name: "gang".into(),
         user: "bench".into(),
-        groups: vec![group],
-        env: [("SETTINGS".to_owned(), "x".repeat(20 << 10))].into(),
+        groups: vec![group].into(),
+        env: [("SETTINGS".to_owned(), "x".repeat(20 << 10))]
+            .into_iter()
+            .collect(),
         ..JobSpec::default()
     }
 }

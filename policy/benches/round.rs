@@ -104,7 +104,7 @@ fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
     JobSpec {
         name: format!("job-{index}"),
         user: "bench".to_owned(),
-        groups: vec![group],
+        groups: vec![group].into(),
         expected_ms: if index.is_multiple_of(2) {
             60_000 + index
         } else {
@@ -120,7 +120,7 @@ fn add_running(builder: &mut SnapshotBuilder, node: u32, gpu: u16, max_workers: 
     let mut group = worker_group(1, 1_000, 1_000);
     group.max_workers = max_workers;
     let spec = JobSpec {
-        groups: vec![group],
+        groups: vec![group].into(),
         expected_ms: if id.is_multiple_of(3) {
             3_600_000 + id
         } else {

@@ -248,7 +248,7 @@ fn trace(options: ScoreOptions) -> WorkloadTrace {
         let spec = JobSpec {
             name: key.clone(),
             user: "user".to_owned(),
-            groups: vec![group],
+            groups: vec![group].into(),
             ..JobSpec::default()
         };
         jobs.push(TraceJob {

@@ -96,7 +96,8 @@ fn hypothetical_job(
                 ..WorkerResources::default()
             },
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         ..default
     }))
 }

@@ -118,7 +118,8 @@ pub(super) fn trivial_job(user: &str, millicpu: u32) -> JobSpec {
             },
             node_labels: Default::default(),
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         ..JobSpec::default()
     }
 }

@@ -80,7 +80,8 @@ fn random_job(number: u64, node_count: u32) -> JobSpec {
             },
             node_labels: BTreeMap::from([(SIMULATED_TAG.to_owned(), "yes".to_owned())]),
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         ..JobSpec::default()
     };
     spec.checkpoint.dir = format!("/{SIMULATED_TAG}");

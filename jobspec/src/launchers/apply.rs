@@ -79,7 +79,7 @@ pub(crate) fn apply_launcher_file(
     if let Some(group) = spec.groups.get_mut(index) {
         let role = Arc::make_mut(group.role.get_or_insert_default());
         role.launcher = Some(file.template());
-        for (name, mut value) in std::mem::take(&mut from_launcher.env) {
+        for (name, mut value) in std::mem::take(&mut from_launcher.env).into_inner() {
             if value == SECRET_PLACEHOLDER {
                 secret.clone_into(&mut value);
             }
@@ -156,7 +156,7 @@ fn apply_defaults(
         starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
         tasks.gpu_binding, tasks.without_slurm, tasks.signal, tasks.allocation,
     );
-    for (name, value) in &from_launcher.env {
+    for (name, value) in from_launcher.env.iter() {
         spec.env
             .entry(name.clone())
             .or_insert_with(|| value.clone());

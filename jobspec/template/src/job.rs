@@ -149,7 +149,7 @@ pub fn expand_legacy(spec: &JobSpec, parameters: &[(&str, &str)]) -> ExpandedJob
         })
     };
     let command = |group: &GroupSpec| group.command.iter().map(substitute).collect();
-    let mut env = spec.env.clone();
+    let mut env = BTreeMap::clone(&spec.env);
     for &(name, value) in parameters {
         env.insert(name.to_owned(), value.to_owned());
     }

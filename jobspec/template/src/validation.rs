@@ -204,7 +204,7 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
             add(&field("node_labels"), FieldKind::Shared, label);
         }
     }
-    for (name, value) in &spec.env {
+    for (name, value) in spec.env.iter() {
         add(&format!("env.{name}"), FieldKind::Text, value);
     }
     for (name, value) in &spec.labels {

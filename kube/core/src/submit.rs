@@ -174,7 +174,7 @@ impl Bridge {
                 })
             }),
             priority: priority.unwrap_or(0),
-            groups,
+            groups: groups.into(),
             expected_ms: expected_ms.unwrap_or(0),
             grace_ms: grace_ms.unwrap_or(0).min(MAX_GRACE_MS),
             ..pod_set.into_job()

@@ -152,7 +152,7 @@ mod tests {
             ..GroupSpec::default()
         };
         let spec = JobSpec {
-            groups: vec![group],
+            groups: vec![group].into(),
             ..JobSpec::default()
         };
         vec![spec; count]

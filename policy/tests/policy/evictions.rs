@@ -125,7 +125,8 @@ impl RandomCluster {
                 max_workers: workers + self.random_below(2),
                 resources,
                 ..lab::group(workers, 0)
-            }],
+            }]
+            .into(),
             ..lab::job(workers, 0)
         };
         let number = (self.state.next_job << 32) | u64::from(self.rng.next_u32());

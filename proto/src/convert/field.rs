@@ -210,6 +210,18 @@ impl<W, D: WireField<W>> WireField<W> for Arc<D> {
     }
 }
 
+impl<W, D: WireField<W>> WireField<W> for berth_types::CopyOnWrite<D> {
+    type Error = D::Error;
+
+    fn to_wire(&self) -> W {
+        D::to_wire(self)
+    }
+
+    fn from_wire(wire: W, path: &dyn Display) -> Result<Self, D::Error> {
+        D::from_wire(wire, path).map(Self::from)
+    }
+}
+
 impl<W, D: WireField<W>> WireField<W> for Box<D> {
     type Error = D::Error;
 

@@ -206,7 +206,7 @@ fn absent_field_decodes_to_default() {
     let spec = JobSpec::try_from(wire).unwrap();
     assert_eq!(
         JobSpec {
-            groups: vec![],
+            groups: vec![].into(),
             ..spec.clone()
         },
         JobSpec::default()

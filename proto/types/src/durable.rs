@@ -108,7 +108,7 @@ impl JobSpec {
 
     pub(crate) fn validate_checkpoint_urls(&self, errors: &mut Vec<ValidationError>) {
         let CheckpointSpec { dir, from, .. } = &self.checkpoint;
-        if has_scheme(dir) {
+        if !dir.is_empty() && has_scheme(dir) {
             // The rules for paths do not apply, and their errors would repeat any credentials.
             errors.retain(|error| error.field != "checkpoint.dir");
             errors.extend(store_dir_error(dir));

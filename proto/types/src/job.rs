@@ -11,10 +11,10 @@ use crate::inheritance::CheckpointInheritance;
 use crate::notifications::NotifySettings;
 use crate::pods::JobPods;
 use crate::{
-    AdmissionNeeds, ArraySpec, BatchSpec, CheckpointWatch, DEFAULT_QUEUE, GradientCompression,
-    JobAccounting, JobAuthorization, JobEnvironment, LauncherSpec, OriginalRequest, RoleSpec,
-    ServiceSpec, SlurmLayout, StartRules, SubmitContext, TaskRules, TextMap, TopologyScope,
-    WorkerResources,
+    AdmissionNeeds, ArraySpec, BatchSpec, CheckpointWatch, CopyOnWrite, DEFAULT_QUEUE,
+    GradientCompression, JobAccounting, JobAuthorization, JobEnvironment, LauncherSpec,
+    OriginalRequest, RoleSpec, ServiceSpec, SlurmLayout, StartRules, SubmitContext, TaskRules,
+    TextMap, TopologyScope, WorkerResources,
 };
 pub(crate) use validation::validate_env;
 pub use validation::validate_name;
@@ -216,9 +216,9 @@ pub struct JobSpec {
     pub queue: String,
     /// Higher goes first within the cluster; ties by arrival.
     pub priority: i32,
-    pub groups: Vec<GroupSpec>,
+    pub groups: CopyOnWrite<Vec<GroupSpec>>,
     /// Environment for every task.
-    pub env: BTreeMap<String, String>,
+    pub env: CopyOnWrite<BTreeMap<String, String>>,
     /// Working directory of every task; a scratch directory per task if empty.
     pub work_dir: String,
     pub checkpoint: CheckpointSpec,
@@ -312,8 +312,8 @@ impl Default for JobSpec {
             user: String::new(),
             queue: DEFAULT_QUEUE.into(),
             priority: 0,
-            groups: Vec::new(),
-            env: BTreeMap::new(),
+            groups: CopyOnWrite::default(),
+            env: CopyOnWrite::default(),
             work_dir: String::new(),
             checkpoint: CheckpointSpec::default(),
             restart: RestartSpec::default(),
@@ -442,7 +442,7 @@ impl JobSpec {
     pub fn text_bytes(&self) -> usize {
         let origin = self.origin.as_deref();
         self.groups.iter().map(GroupSpec::text_bytes).sum::<usize>()
-            + map_bytes(&self.env)
+            + map_bytes(self.env.iter())
             + map_bytes(&self.labels)
             + self.work_dir.len()
             + self.checkpoint.text_bytes()

@@ -18,6 +18,7 @@ pub mod checkpoint;
 pub mod checkpoint_watch;
 pub mod cluster_version;
 pub mod compression;
+mod copy_on_write;
 pub mod custom_resources;
 pub mod durable;
 pub mod error;
@@ -100,6 +101,7 @@ pub use checkpoint::{
 };
 pub use checkpoint_watch::CheckpointWatch;
 pub use compression::GradientCompression;
+pub use copy_on_write::CopyOnWrite;
 pub use custom_resources::ResourceCounts;
 pub use durable::DurableStatus;
 pub use error::{ApiError, ErrorKind};

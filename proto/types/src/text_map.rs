@@ -8,12 +8,14 @@ use std::{fmt, iter, mem, slice, vec};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::CopyOnWrite;
+
 /// Caps preallocation during deserialisation, since a message's length prefix is untrusted.
 const MAX_PREALLOCATED: usize = 16;
 
 /// A map stored as a sorted vector. It iterates and serialises exactly like a `BTreeMap<String, String>`.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct TextMap(Vec<(String, String)>);
+pub struct TextMap(CopyOnWrite<Vec<(String, String)>>);
 
 type Entry<'a> = (&'a String, &'a String);
 type Iter<'a> = iter::Map<slice::Iter<'a, (String, String)>, fn(&'a (String, String)) -> Entry<'a>>;
@@ -48,7 +50,8 @@ impl TextMap {
     }
 
     pub fn remove(&mut self, key: &str) -> Option<String> {
-        let (_, value) = self.0.remove(self.find(key).ok()?);
+        let index = self.find(key).ok()?;
+        let (_, value) = self.0.remove(index);
         Some(value)
     }
 
@@ -87,7 +90,7 @@ impl FromIterator<(String, String)> for TextMap {
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
         entries.dedup_by(|(a, _), (b, _)| a == b);
         entries.shrink_to_fit();
-        Self(entries)
+        Self(entries.into())
     }
 }
 
@@ -114,7 +117,7 @@ impl IntoIterator for TextMap {
     type IntoIter = vec::IntoIter<(String, String)>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.into_iter()
+        self.0.into_inner().into_iter()
     }
 }
 

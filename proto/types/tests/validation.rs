@@ -26,7 +26,7 @@ fn job() -> JobSpec {
     JobSpec {
         name: "digits".into(),
         user: "ann".into(),
-        groups: vec![group("worker")],
+        groups: vec![group("worker")].into(),
         ..JobSpec::default()
     }
 }
@@ -70,7 +70,9 @@ fn each_error_names_its_field() {
         ("user", |s| s.user = "a\nb".into()),
         ("queue", |s| s.queue.clear()),
         ("groups", |s| s.groups.clear()),
-        ("groups", |s| s.groups = vec![group("g"); MAX_GROUPS + 1]),
+        ("groups", |s| {
+            s.groups = vec![group("g"); MAX_GROUPS + 1].into()
+        }),
         ("groups", |s| s.groups[0].max_workers = MAX_WORKERS + 1),
         ("groups[1].name", |s| s.groups.push(group("worker"))),
         ("groups[0].command", |s| s.groups[0].command.clear()),

@@ -22,7 +22,10 @@ impl Replica {
         // Raft's own entries, such as a new leader's first, carry no commands.
         if !entry.data.is_empty() {
             match codec::decode_entry(&entry.data) {
-                Ok(log_entry) => self.apply_entry(entry.index, &log_entry, out),
+                Ok(mut log_entry) => {
+                    self.state.share_submitted_specs(&mut log_entry);
+                    self.apply_entry(entry.index, &log_entry, out);
+                }
                 Err(error) => {
                     let index = entry.index;
                     let reason = format!(

@@ -82,7 +82,7 @@ async fn invalid_submission_errors_name_the_field() {
         // A request beyond the message size limit is not even decoded.
         let mut oversized = spec("oversized", 0);
         let blob = "x".repeat(2 * berth_proto::MAX_REQUEST_BYTES);
-        oversized.env = [("BLOB".to_owned(), blob)].into();
+        oversized.env = [("BLOB".to_owned(), blob)].into_iter().collect();
         let refused = expect_error(jobs.submit(submission(3, &oversized))).await;
         assert_eq!(refused.reason, "MESSAGE_TOO_LARGE");
         assert_eq!(job_count(&master).await, 0);

@@ -303,7 +303,7 @@ impl UserHabits {
         let mut spec = JobSpec {
             name: index.to_string(),
             user: format!("user{}", job.user),
-            groups: vec![group],
+            groups: vec![group].into(),
             ..JobSpec::default()
         };
         let family = family_name(job);

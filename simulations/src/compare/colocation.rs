@@ -160,7 +160,7 @@ fn replica_spec(jobs: &[TraceJob]) -> JobSpec {
         user: REPLICA_USER.into(),
         queue: busiest.map_or("", |(queue, _)| queue).to_owned(),
         priority: top_priority.unwrap_or(0).saturating_add(1),
-        groups: vec![worker_group("replayed", 1, MILLI)],
+        groups: vec![worker_group("replayed", 1, MILLI)].into(),
         ..JobSpec::default()
     }
 }

@@ -251,7 +251,7 @@ impl<'o> GainsBench<'o> {
                 name: "search".into(),
                 user: SEARCH_USER.into(),
                 queue: self.workload.config.trace.jobs[0].spec.queue.clone(),
-                groups: vec![group],
+                groups: vec![group].into(),
                 ..JobSpec::default()
             }),
             truth: JobTruth::Rigid(RecordedRun {

@@ -236,7 +236,7 @@ impl<'l> TraceBuilder<'l> {
             user: job.user,
             queue: job.queue,
             accounting: job.accounting,
-            groups: vec![group],
+            groups: vec![group].into(),
             expected_ms: job.times.expected_ms,
             // Jobs outlast their limit by a grace period, and a replay must not cut them short.
             time_limit_ms: match job.times.time_limit_ms {

@@ -124,7 +124,7 @@ impl ModelRequests {
         let spec = JobSpec {
             name: model.clone(),
             user: "services".into(),
-            groups: vec![group],
+            groups: vec![group].into(),
             ..JobSpec::default()
         };
         TraceJob {

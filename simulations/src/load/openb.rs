@@ -318,7 +318,7 @@ fn job_spec(pod: &OpenbPod) -> JobSpec {
     JobSpec {
         name: pod.name.clone(),
         user: "unknown".into(),
-        groups: vec![group],
+        groups: vec![group].into(),
         restart: RestartSpec {
             max_restarts: 0,
             ..RestartSpec::default()

@@ -200,7 +200,7 @@ fn job_spec(key: &str, family: &str, min_workers: u32, max_workers: u32) -> JobS
     JobSpec {
         name: key.to_owned(),
         user: "unknown".into(),
-        groups: vec![worker],
+        groups: vec![worker].into(),
         labels: [("family".to_owned(), family.to_owned())].into(),
         ..JobSpec::default()
     }

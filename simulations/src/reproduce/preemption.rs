@@ -195,7 +195,7 @@ fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
             0 => URGENT_PRIORITY,
             lower => (lower % levels) as i32,
         },
-        groups: vec![group],
+        groups: vec![group].into(),
         restart: RestartSpec {
             max_restarts: 0,
             ..RestartSpec::default()

@@ -193,7 +193,7 @@ fn job_spec(gpus: u32) -> JobSpec {
     let mut group = worker_group("train", 1, gpus * MILLI);
     group.resources.millicpu = gpus * MILLI;
     JobSpec {
-        groups: vec![group],
+        groups: vec![group].into(),
         ..JobSpec::default()
     }
 }

@@ -133,7 +133,7 @@ fn trace_job(series: &SpotSeries, setting: &SpotSetting, start: usize) -> TraceJ
         spec: Arc::new(JobSpec {
             name: "training".into(),
             user: "user".into(),
-            groups: vec![group],
+            groups: vec![group].into(),
             expected_ms: run_ms,
             time_limit_ms: run_ms,
             spot: true,

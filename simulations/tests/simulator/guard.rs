@@ -110,7 +110,7 @@ fn job(number: u64, submit_ms: u64, application: &Arc<TrainingApplication>) -> T
         spec: Arc::new(JobSpec {
             name: format!("{}-{number}", application.name),
             user: "ann".into(),
-            groups: vec![gpu_workers(1, 16)],
+            groups: vec![gpu_workers(1, 16)].into(),
             labels: [("family".to_owned(), application.name.clone())].into(),
             ..JobSpec::default()
         }),

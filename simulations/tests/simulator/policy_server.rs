@@ -56,7 +56,7 @@ fn job(number: usize, gpus: u32, seconds: u64) -> JobSpec {
     JobSpec {
         name: format!("job-{number}"),
         user: "ada".to_owned(),
-        groups: vec![gpu_workers(gpus, gpus)],
+        groups: vec![gpu_workers(gpus, gpus)].into(),
         expected_ms: seconds * 1000,
         ..JobSpec::default()
     }

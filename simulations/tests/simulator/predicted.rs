@@ -37,7 +37,7 @@ fn job(key: &str, submit_ms: u64, run_ms: u64) -> TraceJob {
         spec: Arc::new(JobSpec {
             name: key.into(),
             user: "u".into(),
-            groups: vec![gpu_workers(1, 1)],
+            groups: vec![gpu_workers(1, 1)].into(),
             ..JobSpec::default()
         }),
         truth: JobTruth::Rigid(RecordedRun {

@@ -52,7 +52,7 @@ fn job(name: &str, workers: RangeInclusive<u32>) -> JobSpec {
     JobSpec {
         name: name.into(),
         user: "u".into(),
-        groups: vec![gpu_workers(*workers.start(), *workers.end())],
+        groups: vec![gpu_workers(*workers.start(), *workers.end())].into(),
         expected_ms: HOUR_MS,
         ..JobSpec::default()
     }

@@ -233,7 +233,7 @@ pub(crate) fn gang_job(number: usize, workers: u32, milligpu: u32) -> PlannedJob
     let spec = JobSpec {
         name: format!("job-{number}"),
         user: "user-0".to_owned(),
-        groups: vec![group],
+        groups: vec![group].into(),
         ..JobSpec::default()
     };
     let behaviour = ProcessBehaviour {
@@ -276,7 +276,7 @@ fn draw_job(number: usize, nodes: &[NodeSpec], rng: &mut SimRng) -> PlannedJob {
         user: format!("user-{}", number % 3),
         queue: QUEUES[number % QUEUES.len()].to_owned(),
         priority: rng.pick(&[0, 0, 0, 5, -5]).unwrap_or(0),
-        groups,
+        groups: groups.into(),
         restart: RestartSpec {
             max_restarts: rng.pick(&[0, 1, 3, 3]).unwrap_or(3),
             backoff_ms: rng.pick(&[0, 100, 1_000]).unwrap_or(100),

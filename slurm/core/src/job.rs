@@ -91,7 +91,7 @@ pub fn build_draft(
         .iter()
         .rev()
         .fold(SlurmOptions::default(), SlurmOptions::overridden_by);
-    spec.groups = build_groups(components, command, &mut warnings)?;
+    spec.groups = build_groups(components, command, &mut warnings)?.into();
     spec.name = job_name(options, command).to_owned();
     spec.user.clone_from(&caller.user);
     spec.tasks.allocation = true;

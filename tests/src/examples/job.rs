@@ -198,7 +198,7 @@ impl ExampleJob {
         .await?;
 
         let spec = job.spec.context("the job has no spec")?;
-        program.arg(address).envs(spec.env);
+        program.arg(address).envs(spec.env.iter());
         let mut process = DaemonProcess::start(program, &cluster.dir().join("outside.log"))?;
         let status = process.wait(TIMEOUT).await?;
         ensure!(status.success(), "from outside: {}", process.output());

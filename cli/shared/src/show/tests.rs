@@ -43,7 +43,8 @@ fn spec(name: &str, workers: u32) -> Arc<JobSpec> {
                 ..WorkerResources::default()
             },
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         ..JobSpec::default()
     })
 }

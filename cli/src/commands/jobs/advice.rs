@@ -83,7 +83,7 @@ fn unsplit_parameter_note(spec: &JobSpec) -> Option<String> {
 fn unexpanded_variable_note(spec: &JobSpec) -> Option<String> {
     let axes = spec.array.iter().flat_map(|array| &array.axes);
     let parameters: Vec<&String> = axes.flat_map(|axis| &axis.names).collect();
-    for (name, value) in &spec.env {
+    for (name, value) in spec.env.iter() {
         let is_unexpanded = |found: &Placeholder<'_>| {
             let looks_like_variable =
                 found.has_dollar() && (placeholder::is_path(value) || found.raw == value);

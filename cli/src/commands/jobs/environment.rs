@@ -104,7 +104,7 @@ mod tests {
             pairs.map(|(k, v)| (k.into(), v.into())).collect()
         };
         let mut spec = JobSpec {
-            env: env(job_env),
+            env: env(job_env).into(),
             ..JobSpec::default()
         };
         inherit_virtual_env(&mut spec, &env(submitter));

@@ -23,7 +23,10 @@ fn placeholders_expand_in_every_field() {
         ("WORD", "pa$BERTH_JOB_ID $LR"),
         ("RUN", "run-$BERTH_ARRAY_INDEX"),
     ];
-    spec.env = env.map(|(name, value)| (name.into(), value.into())).into();
+    spec.env = env
+        .map(|(name, value)| (name.into(), value.into()))
+        .into_iter()
+        .collect();
     spec.setup = Some(Arc::new(JobEnvironment {
         output: "%x/{M}-$BERTH_ARRAY_ID.txt".into(),
         download: list(&["{M}/**"]),

@@ -58,7 +58,8 @@ fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
         groups: vec![GroupSpec {
             command,
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         array: (!parameters.is_empty()).then(|| {
             Box::new(ArraySpec {
                 indices: IndexRanges::below(count),

@@ -74,7 +74,7 @@ impl PolicyHarness {
         let groups = vec![lab::group(names.len() as u32, 1_000)];
         let mut spec = JobSpec {
             name: "w".into(),
-            groups,
+            groups: groups.into(),
             ..pods.into_job()
         };
         configure(&mut spec);

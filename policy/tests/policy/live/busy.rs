@@ -339,7 +339,7 @@ fn random_job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
         priority: if draw(100) == 0 { 1 } else { 0 },
         time_limit_ms: [0, 0, 4 * HOUR_MS, 24 * HOUR_MS][draw(4) as usize],
         borrow: (min_workers < max_workers).then_some(true),
-        groups: vec![group],
+        groups: vec![group].into(),
         ..JobSpec::default()
     }
 }

@@ -94,7 +94,8 @@ impl SpareCapacity<'_> {
                 min_workers: 1,
                 max_workers: 1,
                 ..group.clone()
-            }],
+            }]
+            .into(),
             ..JobSpec::default()
         };
         self.capacity.set_closed(&avoided, true);

@@ -107,7 +107,7 @@ fn job_spec(mut groups: Vec<GroupSpec>) -> JobSpec {
         group.name = format!("g{index}");
     }
     JobSpec {
-        groups,
+        groups: groups.into(),
         ..lab::job(1, 0)
     }
 }

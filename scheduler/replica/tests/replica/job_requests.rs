@@ -605,3 +605,21 @@ fn array_is_listed_in_each_queue_its_elements_may_use() {
         assert_eq!(cluster.list_all_pages(filter).ids, expected, "{queue}");
     }
 }
+
+#[test]
+fn distinct_jobs_share_their_equal_parts_also_after_a_snapshot() {
+    let mut cluster = ReplicaCluster::new(1);
+    let ids = ["first", "second"].map(|name| {
+        let mut spec = crate::cluster::gang(1);
+        spec.name = name.into();
+        spec.env.insert("DATA".into(), "/data".into());
+        cluster.submit(spec)
+    });
+    let restored = codec::decode_state(&codec::encode_state(cluster.state())).unwrap();
+    for state in [cluster.state(), &restored] {
+        let [first, second] = ids.map(|id| &state.jobs[&id].spec);
+        assert_ne!(first.name, second.name);
+        assert_eq!(first.groups.as_ptr(), second.groups.as_ptr());
+        assert_eq!(first.env["DATA"].as_ptr(), second.env["DATA"].as_ptr());
+    }
+}

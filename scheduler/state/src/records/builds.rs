@@ -102,7 +102,7 @@ pub(crate) fn environment_id_of(spec: &JobSpec) -> Option<EnvironmentId> {
         recipe.in_archive(&recipe.file),
         recipe.script.as_str(),
     ];
-    for (name, value) in &spec.env {
+    for (name, value) in spec.env.iter() {
         if TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             parts.extend([name.as_str(), value.as_str()]);
         }

@@ -38,6 +38,7 @@ mod service;
 mod shape;
 mod shards;
 mod sharing;
+mod spec_sharing;
 mod speculation;
 mod submission_marks;
 mod summary;

@@ -1,9 +1,6 @@
 //! Groups pending jobs by their requests, so that a planner can skip a whole group that does not fit.
-//!
-//! The groups also help to find jobs with equal specs, which then share one copy in memory.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{DEFAULT_QUEUE, GroupSpec, JobId, JobSpec};
@@ -11,9 +8,6 @@ use berth_types::{DEFAULT_QUEUE, GroupSpec, JobId, JobSpec};
 use super::{Job, JobKind, State};
 use crate::resolve::group_queues;
 use crate::teams::TeamQueueKey;
-
-/// The number of a group's latest jobs that are searched for an equal spec, since a user's sweeps interleave.
-const RECENT_SPECS: usize = 8;
 
 /// The key of a request group. It is equal for jobs of one user that fit the same placements and have the same limits.
 #[derive(Clone, Debug)]
@@ -183,6 +177,9 @@ impl PlacementKey<'_> {
 
 impl Ord for PlacementKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
+        if std::ptr::eq(self.0, other.0) {
+            return Ordering::Equal;
+        }
         self.0.len().cmp(&other.0.len()).then_with(|| {
             self.0
                 .iter()
@@ -209,7 +206,7 @@ impl PartialEq for PlacementKey<'_> {
 impl Eq for PlacementKey<'_> {}
 
 impl State {
-    fn request_key_of(&self, job: &Job) -> RequestKey {
+    pub(super) fn request_key_of(&self, job: &Job) -> RequestKey {
         RequestKey::for_job(job, self.queue_of(&job.spec).cloned())
     }
 
@@ -220,7 +217,11 @@ impl State {
         let key = job.pending_key();
         let request = self.request_key_of(job);
         self.pending.insert(key);
-        self.request_groups.entry(request).or_default().insert(key);
+        // imbl's `entry` would search twice.
+        match self.request_groups.get_mut(&request) {
+            Some(group) => _ = group.insert(key),
+            None => _ = self.request_groups.insert(request, imbl::OrdSet::unit(key)),
+        }
         if job.delay.fifo_start_ms.is_some() {
             self.overtaken.insert(key);
         }
@@ -244,69 +245,5 @@ impl State {
         if job.delay.fifo_start_ms.is_some() {
             self.overtaken.remove(&key);
         }
-    }
-
-    /// Lets a new job share an equal spec, or else the equal parts of the newest job's spec. Loops and sweeps submit
-    /// many similar jobs, and the spec is most of a job's memory.
-    pub(crate) fn share_spec(&self, job: &mut Job) {
-        if let Some(equal) = self.equal_spec(job) {
-            job.spec = equal;
-        } else if let Some((_, newest)) = self.jobs.get_max() {
-            share_parts(&mut job.spec, &newest.spec);
-        }
-    }
-
-    /// Searches the newest job, and the latest jobs in this job's request group, for an equal spec.
-    fn equal_spec(&self, job: &Job) -> Option<Arc<JobSpec>> {
-        let (_, newest) = self.jobs.get_max()?;
-        if newest.spec == job.spec {
-            return Some(Arc::clone(&newest.spec));
-        }
-        let group = self.request_groups.get(&self.request_key_of(job))?;
-        let recent = group.iter().rev().take(RECENT_SPECS);
-        let mut specs = recent.filter_map(|key| Some(&self.jobs.get(&key.job)?.spec));
-        specs.find(|spec| **spec == job.spec).cloned()
-    }
-
-    /// Shares equal specs again after a snapshot, which has a copy for each job.
-    pub(crate) fn share_specs(&mut self) {
-        let mut latest: BTreeMap<RequestKey, Vec<Arc<JobSpec>>> = BTreeMap::new();
-        for id in self.jobs.keys().copied().collect::<Vec<_>>() {
-            let job = Arc::make_mut(&mut self.jobs[&id]);
-            let recent = latest.entry(RequestKey::for_job(job, None)).or_default();
-            if let Some(equal) = recent.iter().find(|spec| **spec == job.spec) {
-                job.spec = Arc::clone(equal);
-                continue;
-            }
-            if let Some(newest) = recent.first() {
-                share_parts(&mut job.spec, newest);
-            }
-            recent.truncate(RECENT_SPECS - 1);
-            recent.insert(0, Arc::clone(&job.spec));
-        }
-    }
-}
-
-/// Replaces the parts of `spec` that equal those of `other` with pointers to them.
-fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
-    // The parts are `Arc`s, so cloning an equal one shares it.
-    fn share<T: Clone + PartialEq>(part: &mut T, other: &T) {
-        if part == other {
-            part.clone_from(other);
-        }
-    }
-    // `make_mut` may copy the spec, which is not worthwhile if it has little to share.
-    if spec.origin.is_none() && spec.requested.is_none() && spec.launcher.is_none() {
-        return;
-    }
-    let spec = Arc::make_mut(spec);
-    share(&mut spec.origin, &other.origin);
-    share(&mut spec.requested, &other.requested);
-    share(&mut spec.authorization, &other.authorization);
-    share(&mut spec.launcher, &other.launcher);
-    share(&mut spec.setup, &other.setup);
-    share(&mut spec.accounting, &other.accounting);
-    for (group, other) in spec.groups.iter_mut().zip(&other.groups) {
-        share(&mut group.layout, &other.layout);
     }
 }

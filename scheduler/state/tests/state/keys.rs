@@ -72,7 +72,7 @@ proptest! {
 #[test]
 fn spec_hashes_match_release_0_4_0() {
     let mut spec = JobSpec {
-        groups: vec![GroupSpec::default()],
+        groups: vec![GroupSpec::default()].into(),
         service: Some(Default::default()),
         ..Default::default()
     };

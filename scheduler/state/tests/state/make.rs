@@ -18,7 +18,7 @@ pub(crate) fn job(name: &str, workers: u32) -> JobSpec {
     JobSpec {
         name: name.into(),
         user: "ann".into(),
-        groups: vec![group("worker", workers)],
+        groups: vec![group("worker", workers)].into(),
         ..JobSpec::default()
     }
 }

@@ -51,7 +51,7 @@ fn submit(key: u64, change: fn(&mut JobSpec)) -> Command {
     };
     let mut spec = JobSpec {
         name: "j".into(),
-        groups: vec![make::group("pods", 1)],
+        groups: vec![make::group("pods", 1)].into(),
         ..pods.into_job()
     };
     change(&mut spec);

@@ -134,7 +134,8 @@ pub(crate) fn spec(name: &str, milligpu: u32) -> JobSpec {
                 ..WorkerResources::default()
             },
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         ..JobSpec::default()
     }
 }

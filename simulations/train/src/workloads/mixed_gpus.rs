@@ -68,7 +68,7 @@ pub fn job(number: usize, submit_ms: u64, gpus: u32, run_ms: u64) -> TraceJob {
     let spec = JobSpec {
         name: number.to_string(),
         user: "unknown".into(),
-        groups: vec![group],
+        groups: vec![group].into(),
         restart,
         ..JobSpec::default()
     };

@@ -54,7 +54,7 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
         let mut spec = JobSpec {
             name: job.spec.name.clone(),
             user: job.spec.user.clone(),
-            groups: vec![group],
+            groups: vec![group].into(),
             restart: job.spec.restart.clone(),
             grace_ms: job.spec.grace_ms,
             batch: Some(Arc::new(BatchSpec {

@@ -74,7 +74,7 @@ fn elastic_job(number: usize, original: &PlannedJob, rng: &mut SimRng) -> Planne
         name: original.spec.name.clone(),
         user: original.spec.user.clone(),
         queue: QUEUES[number % QUEUES.len()].to_owned(),
-        groups: vec![group],
+        groups: vec![group].into(),
         restart: RestartSpec {
             // High enough for the job to outlast the random kills.
             max_restarts: 100,

@@ -137,7 +137,8 @@ fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
                 ..WorkerResources::default()
             },
             ..GroupSpec::default()
-        }],
+        }]
+        .into(),
         service: Some(Arc::new(ServiceSpec {
             min_replicas,
             max_replicas: min_replicas + rng.between(1, 3) as u32,

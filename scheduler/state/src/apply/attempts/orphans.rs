@@ -399,7 +399,7 @@ fn stub_spec(task: &TaskDescription) -> JobSpec {
     let mut spec = JobSpec {
         name: sanitise(&task.job_name),
         user: sanitise(&task.user),
-        groups,
+        groups: groups.into(),
         ..JobSpec::default()
     };
     spec.restart.max_restarts = 0;

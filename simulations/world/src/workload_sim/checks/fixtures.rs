@@ -39,7 +39,7 @@ pub(super) fn job(id: u64, workers: u32) -> Job {
     group.name = "w".into();
     group.resources.millicpu = 1_000;
     let spec = JobSpec {
-        groups: vec![group],
+        groups: vec![group].into(),
         ..JobSpec::default()
     };
     Job::new(JobId(id), Arc::new(spec), 0)

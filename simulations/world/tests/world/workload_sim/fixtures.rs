@@ -40,7 +40,7 @@ pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> Trac
         spec: Arc::new(JobSpec {
             name: key.into(),
             user: "u".into(),
-            groups: vec![group],
+            groups: vec![group].into(),
             ..JobSpec::default()
         }),
         truth: JobTruth::Rigid(RecordedRun {
