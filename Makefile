@@ -253,8 +253,11 @@ fast-tests: nextest
 build:
 	@$(MAKE) $(STAMP) & $(CARGO) build --locked $(TESTED) $(addprefix --bin ,berth berth-scheduler berth-agent berth-sim) --tests; wait $$!
 
+# `--doc` ignores `doctest = false`, and would parse every library again.
+LIBRARIES = $(patsubst %/src/lib.rs,%/Cargo.toml,$(wildcard */src/lib.rs */*/src/lib.rs))
+
 doc-tests:
-	@$(CARGO) test --quiet --locked --doc
+	@for manifest in $$(grep -L '^doctest = false' $(LIBRARIES)); do $(CARGO) test --quiet --locked --doc --manifest-path $$manifest; done
 
 rust-tests: nextest
 	@$(NEXTEST) $(TESTED) --tests
