@@ -296,7 +296,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "berth-workspace-hack",
         ],
     ),
-    ("berth-workspace-hack", &[]),
+    // For its features only; see the manifest.
+    ("berth-workspace-hack", &["berth-train"]),
     ("berth-fake-host", &[]),
     ("berth-fake-nvml", &[]),
     ("berth-testkit", &[]),
