@@ -20,11 +20,12 @@ class Section:
     needs_root: bool = False
 
 
-BUILD = "cargo build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-sim -p berth-train -p berth-tests --bins"
+#: Every cargo command selects these. Other selections give dependencies other features, and would build them again.
+PACKAGES = " ".join(f"-p berth-{name}" for name in ["cli", "scheduler", "agent", "sim", "train", "tests", "policy", "object-store", "gateway"])
+CARGO_BUILD = f"cargo build --locked --release {PACKAGES}"
+BUILD = f"{CARGO_BUILD} --bin 'berth*' --bin nemesis --bench leader --bench transfer --bench nginx"
 KUBERNETES = "tests/kubernetes/install .deps/kubernetes"
-LEADER = "cargo bench --locked -p berth-policy --bench leader"
-TRANSFER = "cargo bench --locked -p berth-object-store --bench transfer"
-NGINX = "cargo bench --locked -p berth-gateway --bench nginx"
+CARGO_BENCH = f"cargo bench --locked {PACKAGES} --bench"
 #: Without the user's configuration, `berth bench` starts a cluster of its own.
 BENCH = 'HOME="$RESULTS" XDG_CONFIG_HOME="$RESULTS" berth -o json bench'
 SUITE = "berth-train evaluate --suite"
@@ -55,13 +56,12 @@ SECTIONS = {
     "kubernetes": Section(
         tables.first_table,
         ["tests/kubernetes/run tests/kubernetes/bench.py"],
-        setup=[KUBERNETES, "cargo build --locked --release -p berth-kube"],
+        setup=[KUBERNETES, f"{CARGO_BUILD} -p berth-kube --bin berth-kube"],
         needs_root=True,
     ),
     "planning": Section(
         tables.planning,
-        [f"{LEADER} -- {size} 20" for size in ["1000 10000", "10000 100000", "10000 1000000"]],
-        setup=[f"{LEADER} --no-run"],
+        [f"{CARGO_BENCH} leader -- {size} 20" for size in ["1000 10000", "10000 100000", "10000 1000000"]],
     ),
     "failures": Section(tables.failures, ["nemesis --leader-kills 30 --node-kills 5 --task-kills 30 --rounds 10 --power-cuts 40 -o json"]),
     "restarts": Section(
@@ -69,13 +69,13 @@ SECTIONS = {
     ),
     "storage": Section(
         tables.storage,
-        [f'PATH="$PWD/.deps/frameworks/storage/bin:$PATH" {TRANSFER} -- 1000 5000 3'],
-        setup=[environment("storage"), f"{TRANSFER} --no-run"],
+        [f'PATH="$PWD/.deps/frameworks/storage/bin:$PATH" {CARGO_BENCH} transfer -- 1000 5000 3'],
+        setup=[environment("storage")],
     ),
     "gateway": Section(
         tables.first_table,
-        [f'ulimit -n 8192 && PATH="$PWD/.deps/frameworks/nginx/bin:$PATH" {NGINX}'],
-        setup=[environment("nginx"), f"{NGINX} --no-run"],
+        [f'ulimit -n 8192 && PATH="$PWD/.deps/frameworks/nginx/bin:$PATH" {CARGO_BENCH} nginx'],
+        setup=[environment("nginx")],
     ),
     "routing": Section(
         tables.routing,
