@@ -129,7 +129,7 @@ fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
 }
 
 /// Asserts that each team's part of their combined usage is within 5 % of its share.
-#[expect(clippy::print_stdout, reason = "the figures of docs/benchmarks.md")]
+#[expect(clippy::print_stdout, reason = "shows how close the shares come")]
 fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f64)]) {
     let total: f64 = shares.iter().map(|(team, _)| means[*team]).sum();
     let ratios: Vec<_> = shares

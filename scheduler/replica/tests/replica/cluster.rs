@@ -110,6 +110,8 @@ pub(crate) struct ReplicaCluster {
     pub(crate) max_tasks: u32,
     /// If set, delays large messages between masters.
     pub(crate) slow_link: Option<SlowLink>,
+    /// The last snapshot that a master has asked for, with its log index.
+    pub(crate) snapshot_request: Option<(u64, Box<State>)>,
 }
 
 impl ReplicaCluster {
@@ -355,6 +357,9 @@ impl ReplicaCluster {
                 Effect::CheckState(state) => self
                     .inputs
                     .push_back((id, Input::StateChecked(state.first_violation()))),
+                Effect::TakeSnapshot { index, state } => {
+                    self.snapshot_request = Some((index, state))
+                }
                 Effect::AskStore(request) => self.store_requests.push(*request),
                 Effect::AppendHistory(jobs, _) => self.append_history(jobs),
                 Effect::Stopped(reason) => panic!("replica {id} stopped: {reason}"),

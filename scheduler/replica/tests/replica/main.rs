@@ -38,6 +38,7 @@ mod restore;
 mod roles;
 mod scripted_agents;
 mod slow_links;
+mod snapshots;
 mod speculation;
 mod start_timeout;
 mod stragglers;
