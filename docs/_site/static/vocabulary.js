@@ -10,12 +10,15 @@ const STOP_WORDS = new Set(
 );
 
 // In a question, each of these stands for "the scheduler". In lower case, `berth` is the command.
-const PRODUCT_NAMES = /\b(Berth|Determined|dstack|(HT)?Condor|HyperQueue|Kueue|Nomad|SkyPilot|Volcano)\b/g;
+const PRODUCT_NAMES = /\b(Berth|Determined|dstack|(HT)?Condor|HQ|HyperQueue|Karpenter|Kueue|Nomad|SkyPilot|Volcano)\b/g;
 
 // Stems that are seldom the subject of a question, however rare they are in the manual.
 const WEAK_WORDS = new Set(
   `slurm hpc appear appropri best caus correct current dure easi easili exist follow go good indic inform instead
-  proper recommend relat say someth still support take tell work wrong`.split(/\s+/),
+  proper recommend relat say someth still support take tell work wrong
+  abl accomplish achiev addit alreadi anymor anyth awar circumv complain consid coupl deal encount everyth explain give includ
+  kind let lot normal often particular procedur purpos regard safe simpli sudden suppos sure thing
+  typic understand unexpect usual`.split(/\s+/),
 );
 
 // The stemmer misses these plurals, and would confuse the others with `queue`, `control`, `terminate` and so on.
@@ -35,7 +38,8 @@ const IRREGULAR_STEMS = {
 
 // Words that readers, or other schedulers, use for the same thing. A hyphen joins the two words of a phrase.
 const SYNONYMS = `
-  master controller slurmctld head-node control-plane, agent slurmd, database slurmdbd mysql, cli client command-line,
+  master controller slurmctld head-node control-plane central-manager schedd mbatchd, agent slurmd startd sbatchd,
+  database slurmdbd mysql, cli client command-line,
   node machine host server computer, node instance vm, pool fleet, queue partition clusterqueue localqueue,
   team account project association, tenancy tenant team, admin administrator operator, job workload experiment vcjob,
   gang podgroup pod-group coscheduling, program application code, workflow pipeline dag, dashboard ui gui portal,
@@ -60,4 +64,9 @@ const SYNONYMS = `
   disable turn-off switch-off, enable turn-on, prevent avoid, configure set-up, disappear vanish missing, zero 0,
   slow sluggish, fast quick speed, large big huge, early premature, colleague collaborator coworker, share exchange,
   find identify locate, fix resolve solve repair, compare difference versus vs, simulate emulate, pool node-group,
-  laptop desktop workstation, option flag parameter, ignore not-effect, start initiate, run execute`;
+  laptop desktop workstation, option flag parameter, ignore not-effect, start initiate, run execute,
+  submit qsub bsub, cancel qdel bkill scancel, status qstat bjobs, hold qhold, modify qalter bmod, prolog prologue,
+  epilog epilogue, cpu slot, schedule dispatch, label tag attribute property, allow permit, block ban forbid,
+  exclude blacklist, permission privilege, exceed overrun, change alter adjust, show retrieve obtain query inspect,
+  user people, team department, dashboard webui, invalid illegal, consume spend, team lab,
+  budget credit fund, su service-unit core-hour gpu-hour, usage consumption, extend prolong, scratch scratchdir`;
