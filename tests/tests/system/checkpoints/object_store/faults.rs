@@ -94,8 +94,15 @@ impl FaultSweep {
 
     /// The current step must become each job's only checkpoint in the bucket.
     async fn verify(&mut self) {
+        self.verify_except(|_| false).await;
+    }
+
+    async fn verify_except(&mut self, may_remain: impl Fn(&str) -> bool) {
         for job in &mut self.jobs {
-            job.durable = self.site.wait_pruned(job.id, self.step).await;
+            job.durable = self
+                .site
+                .wait_pruned_except(job.id, self.step, &may_remain)
+                .await;
             assert_eq!(job.durable.checkpoints.len(), 1, "{:?}", job.durable);
         }
     }
@@ -148,7 +155,11 @@ async fn stale_attempt_and_deposed_leader_at_every_request_replace_nothing() {
         sweep.site.cluster.partition_agent(index);
     }
     sweep.site.start_spare_nodes().await;
-    sweep.verify().await;
+    // A held request may time out, and its retry may then overtake this pruning.
+    let stale_dir = format!("epoch-1/step-{}/", sweep.step);
+    sweep
+        .verify_except(|path| path.starts_with(&stale_dir))
+        .await;
 
     // The old uploads and commits go on, although their step has been saved again and pruned.
     sweep.release_uploads();
@@ -163,7 +174,11 @@ async fn stale_attempt_and_deposed_leader_at_every_request_replace_nothing() {
         let recorded = sweep.site.wait_durable(job.id, sweep.step).await;
         assert_eq!(recorded.checkpoints, job.durable.checkpoints);
     }
-    // The next pruning removes what they have written.
+    // The first pruning after their end removes what they have written.
+    for index in 0..2 {
+        sweep.site.cluster.kill_agent(index);
+        sweep.site.cluster.start_agent(index).unwrap();
+    }
     sweep.save_next();
     sweep.verify().await;
 

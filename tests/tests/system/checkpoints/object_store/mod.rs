@@ -157,10 +157,19 @@ impl TrainingSite {
 
     /// Also waits until the bucket has no manifests but those of the kept checkpoints, and verifies these.
     async fn wait_pruned(&self, job: u64, step: u64) -> v1::DurableStatus {
+        self.wait_pruned_except(job, step, |_| false).await
+    }
+
+    async fn wait_pruned_except(
+        &self,
+        job: u64,
+        step: u64,
+        may_remain: impl Fn(&str) -> bool,
+    ) -> v1::DurableStatus {
         let durable = self.wait_durable(job, step).await;
         let check = async || {
             let mut strays = self.stray_objects(&durable);
-            strays.retain(|path| path.contains(MANIFEST_FILE));
+            strays.retain(|path| path.contains(MANIFEST_FILE) && !may_remain(path));
             if strays.is_empty() {
                 Ok(())
             } else {
