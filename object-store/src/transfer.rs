@@ -10,8 +10,8 @@ use berth_types::job_inputs::hex;
 use berth_types::object_store::StoreUrl;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use ring::digest;
 use rustix::fs::{Advice, fadvise};
-use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 
 use crate::backend::{PART_BYTES, WriteMode};
@@ -88,7 +88,7 @@ impl StoreClient {
                 file: open(index).map_err(|error| local_error(&spec, error))?,
                 spec,
                 offset: 0,
-                hasher: Sha256::new(),
+                hasher: digest::Context::new(&digest::SHA256),
                 _in_use: in_use.clone(),
             };
             let work = if mode == TransferMode::Upload {
@@ -136,7 +136,7 @@ struct LocalFile {
     file: File,
     spec: FileTransfer,
     offset: u64,
-    hasher: Sha256,
+    hasher: digest::Context,
     /// Keeps the channel of `RunningFiles` open.
     _in_use: mpsc::Sender<Result<()>>,
 }
@@ -176,7 +176,7 @@ impl LocalFile {
         };
         self.hasher.update(data);
         if self.offset == self.spec.bytes {
-            let found = hex(&self.hasher.finalize_reset());
+            let found = hex(self.hasher.clone().finish().as_ref());
             if found != *expected {
                 return Err(format!("has SHA-256 {found}, not {expected}"));
             }

@@ -354,7 +354,7 @@ pub(crate) const THIRD_PARTY_OWNERS: &[(&str, &[&str])] = &[
     ("nvml-wrapper-sys", &["berth-fake-nvml"]),
     ("sd-notify", &["berth-host"]),
     ("rcgen", &["berth-tls", "berth-object-store"]), // the latter only in tests
-    ("ring", &["berth-tls"]),
+    ("ring", &["berth-tls", "berth-object-store", "berth-agent"]),
     ("rustls", &["berth-tls", "berth-object-store"]),
     ("tokio-rustls", &["berth-tls"]),
     ("object_store", &["berth-object-store"]),

@@ -202,12 +202,12 @@ fn open_verified(dir: &Path, file: &CheckpointFile) -> Result<File, CheckpointEr
 
 /// The SHA-256, in hex, of the file from its current position to its end.
 pub(crate) fn digest(mut file: &File) -> std::io::Result<String> {
-    let mut hasher = Sha256::new();
+    let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
     let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {
-            return Ok(hex(&hasher.finalize()));
+            return Ok(hex(hasher.finish().as_ref()));
         }
         hasher.update(&buffer[..read]);
     }

@@ -9,13 +9,13 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::header::HeaderValue;
-use md5::Md5;
+use md5::{Digest, Md5};
 use object_store::ClientOptions;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use super::errors::{ErrorResponse, find_cause};
 use super::transport::HttpTransport;
@@ -52,9 +52,9 @@ impl ChecksumTransport {
             return Ok(());
         }
         // The signature must cover the new header.
-        let sha256 = Sha256::digest(data);
+        let sha256 = digest(&SHA256, data);
         AwsAuthorizer::new(&self.keys, "s3", &self.region)
-            .try_authorize(request, Some(sha256.as_slice()))
+            .try_authorize(request, Some(sha256.as_ref()))
             .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))
     }
 }
