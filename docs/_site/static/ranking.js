@@ -6,7 +6,9 @@
 "use strict";
 
 const MAX_HITS = 20;
-const MAX_CANDIDATES = 60;
+const MIN_CANDIDATES = 60;
+// Sections times clauses. A short query affords more candidates, and needs them, as many sections match it equally.
+const SCORING_BUDGET = 900;
 const SYNONYM_WEIGHT = 0.7;
 const PHRASE_WEIGHT = 0.3;
 const TITLE_WEIGHT = 1.8;
@@ -167,7 +169,7 @@ function candidates(clauses) {
     .map((section) => ({ section, whole: bm25(section.counts, clauses) }))
     .filter(({ whole }) => whole > 0)
     .sort((a, b) => b.section.weight * b.whole - a.section.weight * a.whole)
-    .slice(0, MAX_CANDIDATES);
+    .slice(0, Math.max(MIN_CANDIDATES, SCORING_BUDGET / clauses.length));
 }
 
 function search(clauses) {
