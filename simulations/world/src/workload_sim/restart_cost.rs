@@ -1,7 +1,7 @@
 //! The cost of resizing or moving a running job, by restart mechanism and state size.
 //!
-//! The constants are the results of `make restarts` (docs/benchmarks.md), rounded up. They were measured on CPUs, over
-//! loopback.
+//! The constants come from `make restarts`, on CPUs and over loopback. `STANDBY_SHARE` is optimistic, since a standby runs
+//! only a script's initial imports.
 
 use berth_planner::estimate::ResizeCost;
 
