@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::Duration;
 
@@ -132,10 +133,9 @@ pub fn belonging_to(dir: &Path) -> Vec<LiveProcess> {
         .collect()
 }
 
-/// Finds which of `candidates` owns the TCP connection from `port` to `remote_port`. The local port alone is not
-/// unique.
-pub fn connection_owner(port: u16, remote_port: u16, candidates: &[i32]) -> Option<i32> {
-    let socket = format!("socket:[{}]", connection_inode(port, remote_port)?);
+/// Finds which of `candidates` has the socket open.
+pub fn socket_owner(inode: u64, candidates: &[i32]) -> Option<i32> {
+    let socket = format!("socket:[{inode}]");
     candidates.iter().copied().find(|pid| {
         fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|fds| {
             fds.flatten()
@@ -145,17 +145,21 @@ pub fn connection_owner(port: u16, remote_port: u16, candidates: &[i32]) -> Opti
     })
 }
 
-fn connection_inode(port: u16, remote_port: u16) -> Option<String> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
+/// Finds the socket of the TCP connection from `port` to `remote_port`. The local port alone is not unique.
+///
+/// This can be slow: the table has every connection that was closed in the last minute.
+pub fn connection_inode(port: u16, remote_port: u16) -> Option<u64> {
+    let table = BufReader::new(fs::File::open("/proc/net/tcp").ok()?);
     let local = format!(":{port:04X}");
     let remote = format!(":{remote_port:04X}");
-    table.lines().skip(1).find_map(|line| {
+    let lines = table.lines().map_while(Result::ok);
+    lines.filter(|line| line.contains(&local)).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, from, to, state, _, _, _, _, _, inode, ..] = fields[..] else {
             return None;
         };
         let is_match = from.ends_with(&local) && to.ends_with(&remote) && state == TCP_ESTABLISHED;
-        is_match.then(|| inode.to_owned())
+        inode.parse().ok().filter(|_| is_match)
     })
 }
 
@@ -229,9 +233,9 @@ mod tests {
         let pid = std::process::id().cast_signed();
         let remote_port = listener.local_addr().unwrap().port();
         let unused_pid = 1_000_000_000;
-        let owner = connection_owner(port, remote_port, &[unused_pid, pid]);
-        assert_eq!(owner, Some(pid));
-        assert_eq!(connection_owner(port, remote_port, &[]), None);
-        assert_eq!(connection_owner(port, remote_port - 1, &[pid]), None);
+        let inode = connection_inode(port, remote_port).unwrap();
+        assert_eq!(socket_owner(inode, &[unused_pid, pid]), Some(pid));
+        assert_eq!(socket_owner(inode, &[]), None);
+        assert_eq!(connection_inode(port, remote_port - 1), None);
     }
 }

@@ -149,9 +149,15 @@ impl ProxyNetwork {
     /// Finds the master or agent that has opened a connection; `None` for a client.
     async fn identify_peer(&self, peer: SocketAddr, local: SocketAddr) -> Option<LinkEnd> {
         let deadline = tokio::time::Instant::now() + PEER_LOOKUP_TIMEOUT;
+        let mut inode = None;
         loop {
+            if inode.is_none() {
+                // On a worker, this would stall the other links until their daemons reconnect, which needs more lookups.
+                let lookup = move || procfs::connection_inode(peer.port(), local.port());
+                inode = tokio::task::spawn_blocking(lookup).await.ok()?;
+            }
             let pids: Vec<i32> = lock(&self.state).pids.keys().copied().collect();
-            if let Some(pid) = procfs::connection_owner(peer.port(), local.port(), &pids) {
+            if let Some(pid) = inode.and_then(|inode| procfs::socket_owner(inode, &pids)) {
                 return lock(&self.state).pids.get(&pid).copied();
             }
             if tokio::time::Instant::now() >= deadline {
