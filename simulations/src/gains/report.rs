@@ -214,8 +214,8 @@ fn describe_setup(bench: &GainsBench<'_>) -> String {
     let changes = options.resizing.changes.to_possible_value();
     format!(
         "## What is simulated\n\nEverything: {jobs} recorded jobs over {span_days:.1} days on up to {gpus} GPUs, run through Berth's own state machine \
-         and planner. Nothing here has run on a GPU. Only the costs of standby restarts and in-place resizes were measured on real \
-         processes, on CPUs (`make restarts`).\n\n\
+         and planner. Nothing here has run on a GPU. The costs of in-place resizes were measured on CPUs (`make restarts`). A \
+         restart from a standby is assumed to take a fifth of a cold one, which is optimistic.\n\n\
          - Plain (the baseline): `{baseline}` with fixed job sizes \
          and restarts from periodic checkpoints. Services get a static partition, sized in hindsight to miss 1 % of requests. The \
          baseline also detects slow GPUs.\n\
