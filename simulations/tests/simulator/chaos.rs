@@ -59,6 +59,11 @@ fn cloud_pools_keep_their_invariants() {
     assert!(totals.jobs_completed >= 12);
 }
 
+#[test]
+fn broken_replica_cancelled_in_its_grace_period_needs_no_drain() {
+    assert_invariants_hold(&campaign(7_302_906..7_302_907));
+}
+
 mod full_size {
     use super::*;
 

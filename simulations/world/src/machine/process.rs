@@ -34,6 +34,7 @@ pub(crate) struct SimProcess {
     pub(crate) behaviour: ProcessBehaviour,
     /// Incremented whenever `ends_ms` changes, so that outdated exit events are ignored.
     pub(crate) version: u64,
+    pub(crate) is_signalled: bool,
     /// Whether a signal has determined the exit.
     pub(crate) dying: bool,
     /// Whether the node is stopping the process because its lease expired.
@@ -85,6 +86,7 @@ impl SimProcess {
             code,
             behaviour,
             version: 0,
+            is_signalled: false,
             dying: false,
             by_lease: false,
             membership,

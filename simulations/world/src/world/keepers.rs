@@ -185,6 +185,7 @@ impl ChaosSim<'_> {
             return;
         };
         process.by_lease |= by_lease;
+        let is_first_signal = !std::mem::replace(&mut process.is_signalled, true);
         let rescheduled_exit = machine
             .keeper
             .signal(key, signal, now, &mut self.rng.machine);
@@ -203,7 +204,8 @@ impl ChaosSim<'_> {
             &self.latest.state,
         );
         self.record_verdict(verdict);
-        if !by_lease {
+        // A broken replica gets no drain, even if it is cancelled between SIGTERM and SIGKILL.
+        if is_first_signal && !by_lease {
             self.record_verdict(self.check_drained(key));
         }
         if let Some((version, ends_ms)) = rescheduled_exit {
