@@ -25,8 +25,8 @@ use crate::spec::{self, JobSpecExt};
 const GPUS: u32 = 1;
 const HISTORY_JOBS: usize = 80;
 const MIN_REPLAYED_JOBS: u64 = HISTORY_JOBS as u64 / 2;
-/// The short jobs must be few enough for all to yield in one round.
-const GANGS: usize = 15;
+/// With their short jobs, these must not exceed 64, because no job yields in a longer queue.
+const GANGS: usize = 12;
 const SHORT_JOBS_PER_GANG: usize = 4;
 /// Time for restarted masters to elect a leader. Without a leader, training is skipped.
 const ELECTION_WAIT: Duration = Duration::from_secs(12);
