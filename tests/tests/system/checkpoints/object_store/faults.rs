@@ -82,7 +82,7 @@ impl FaultSweep {
         self.save_with(ProxyFault::Hold);
         for job in &self.jobs {
             block_until("a request is held", || job.proxy.is_holding());
-            self.site.assert_committed(&job.durable);
+            self.site.assert_committed(&job.durable, |_| false);
         }
     }
 

@@ -179,7 +179,7 @@ impl TrainingSite {
         wait::until(&format!("job {job} is pruned"), DEADLINE, check)
             .await
             .unwrap();
-        self.assert_committed(&durable);
+        self.assert_committed(&durable, may_remain);
         durable
     }
 
@@ -201,8 +201,9 @@ impl TrainingSite {
     }
 
     /// Asserts that exactly these checkpoints are committed in the bucket, and that each of their files has its hash.
-    fn assert_committed(&self, durable: &v1::DurableStatus) {
-        let strays = self.stray_objects(durable);
+    fn assert_committed(&self, durable: &v1::DurableStatus, may_remain: impl Fn(&str) -> bool) {
+        let mut strays = self.stray_objects(durable);
+        strays.retain(|path| !may_remain(path));
         assert!(
             !strays.iter().any(|path| path.ends_with(MANIFEST_FILE)),
             "{strays:?} beside {durable:?}"
