@@ -252,10 +252,13 @@ impl ChaosSim<'_> {
             .filter(|node| node.lost && !pool::is_member(node.name()))
             .map(|node| node.spec.name.clone())
             .collect();
-        // The deadline is suspended while a pending fence keeps a machine off.
-        let is_kept_off =
-            |index: &usize| !self.machines[*index].has_power && self.is_being_fenced(*index);
-        let is_connected = (away.is_empty() && lost.is_empty()) || away.iter().any(is_kept_off);
+        // The deadline is suspended while a pending fence keeps a machine off, or all masters that it knows are gone.
+        let awaits_operator = |index: &usize| {
+            let machine = &self.machines[*index];
+            (!machine.has_power && self.is_being_fenced(*index))
+                || machine.stranded_since_ms.is_some()
+        };
+        let is_connected = (away.is_empty() && lost.is_empty()) || away.iter().any(awaits_operator);
         let now = self.now();
         let Some(healing) = self.healing.as_mut() else {
             return;
