@@ -70,7 +70,7 @@ test: prerequisites ## test the pure cores, and each feature briefly on real pro
 	@$(PHASES) 'make test' build python-tests doc-tests rust-tests
 
 # tests/tiers/suites.py defines the suites.
-SUITES         := system
+SUITES         := system simulator world cores
 RELEASE_SUITES := packages distributions frameworks kubernetes storage cloud web-ui trainer traces
 
 test-suites: prerequisites ## run the suites of CONTRIBUTING.md in one pool; SUITES="system web-ui"
@@ -78,6 +78,8 @@ test-suites: prerequisites ## run the suites of CONTRIBUTING.md in one pool; SUI
 	@$(PHASES) 'suites $(SUITES)' suites-download suites-build suites-run suites-extra
 
 test-system: ## the other tests of real processes, and the simulations at full size
+	@$(MAKE) test-suites SUITES="system simulator world cores"
+
 test-long: ## slow tests: stragglers on real processes, multi-host launchers, more frameworks, many resizes
 test-install: ## test that cargo install from git gives a working cluster; rebuilds everything
 test-published: ## reproduce published experiments; needs the traces in BERTH_TRACES
@@ -86,7 +88,7 @@ test-storage: ## test object storage against a real S3 server, with faults; need
 test-cloud: ## test node pools against moto, an imitation of EC2, with faults; needs micromamba
 test-distributions: ## run the packages on glibc 2.28; BERTH_PACKAGES=target takes those of `make packages`; needs root, rpm, micromamba
 test-upgrade: ## the command lines of earlier releases against today's masters; builds those releases
-test-system test-long test-install test-published test-serving test-storage test-cloud test-distributions test-upgrade: test-%:
+test-long test-install test-published test-serving test-storage test-cloud test-distributions test-upgrade: test-%:
 	@$(MAKE) test-suites SUITES=$*
 
 test-release: ## test packages, accounts, frameworks, Kubernetes, storage, EC2, web UI, trainer and traces; needs Debian, 3 GB
@@ -330,7 +332,7 @@ prometheus: .deps/prometheus/usr/bin/promtool
 # A test installs an environment that is missing here, and its time runs meanwhile.
 ENVIRONMENTS = for name in $(1); do $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; done
 
-download-install download-published download-traces: ;
+download-install download-published download-traces download-simulator download-world download-cores: ;
 
 download-system: download-upgrade
 	@$(NEED); need ssh 'apt-get install openssh-client'; need rsync 'apt-get install rsync'

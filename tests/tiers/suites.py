@@ -20,7 +20,22 @@ ROOT = Path(__file__).resolve().parents[2]
 CHANGE_WINDOW_S = 3 * 3600
 TIME_BUDGET_S = 45 * 60
 #: What each suite adds to a run of CI, in multiples of a first `make test`. That of `system` includes the lints.
-RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "storage": 0.4, "cloud": 0.15, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
+RELATIVE_COST = {
+    "system": 0.64,
+    "simulator": 0.12,
+    "world": 0.12,
+    "cores": 0.12,
+    "packages": 0.3,
+    "frameworks": 0.5,
+    "kubernetes": 0.2,
+    "storage": 0.4,
+    "cloud": 0.15,
+    "web-ui": 0.15,
+    "trainer": 0.4,
+    "traces": 0.15,
+}
+#: The modules named `full_size`, in parts of about equal cost, so that a slow machine can take turns at them.
+FULL_SIZE_SUITES = ("simulator", "world", "cores")
 
 
 def module(name: str) -> str:
@@ -107,6 +122,9 @@ SUITES = (
     Suite("web-ui", system_module("web_ui"), ("ui/", "docs/_site/", "access-log/")),
     Suite("trainer", "package(=berth-train)", ("policy/placement/", "simulations/rl/", "simulations/train/")),
     Suite("traces", module("recorded"), ("simulations/src/load/", "simulations/src/reproduce/", "tests/fake-nvml/")),
+    Suite("simulator", f"(package(=berth-sim) & {module('full_size')})", ("",)),
+    Suite("world", f"(package(=berth-world) & {module('full_size')})", ("",)),
+    Suite("cores", module("full_size"), ("",)),
     Suite("system", "not default()", ("",)),
 )
 
@@ -162,12 +180,17 @@ def select(changed: Sequence[str] | None, rotation: int) -> list[str]:
     return [suite.name for suite in candidates if suite not in untouched]
 
 
+def rotated(names: Sequence[str], rotation: int) -> list[str]:
+    first = rotation % max(len(names), 1)
+    return [*names[first:], *names[:first]]
+
+
 def within_budget(names: Sequence[str], make_test_s: int, rotation: int) -> list[str]:
-    """`system` always runs. The others take turns at the time that is left."""
-    optional = [name for name in names if name != "system"]
-    first = rotation % max(len(optional), 1)
-    kept = ["system"]
-    for name in optional[first:] + optional[:first]:
+    """`system` and one full-size suite always run. The rest of those, then the others, take turns at the time that is left."""
+    first, *full_size = rotated(FULL_SIZE_SUITES, rotation)
+    others = [name for name in names if name not in ("system", *FULL_SIZE_SUITES)]
+    kept = ["system", first]
+    for name in full_size + rotated(others, rotation):
         if make_test_s * (1 + sum(RELATIVE_COST[suite] for suite in (*kept, name))) <= TIME_BUDGET_S:
             kept.append(name)
     return kept

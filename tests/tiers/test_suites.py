@@ -1,14 +1,14 @@
 import unittest
 
-from suites import ROOT, SUITES, nextest_filter, select, within_budget
+from suites import FULL_SIZE_SUITES, ROOT, SUITES, nextest_filter, select, within_budget
 
 
 class Selection(unittest.TestCase):
     def test_a_changed_path_selects_its_suite_and_one_more(self):
         for rotation in range(8):
             selected = select(["kube/core/src/lib.rs", "README.md"], rotation)
-            self.assertLess({"system", "kubernetes"}, set(selected))
-            self.assertEqual(len(selected), 3)
+            self.assertLess({"system", *FULL_SIZE_SUITES, "kubernetes"}, set(selected))
+            self.assertEqual(len(selected), 6)
 
     def test_the_rotation_reaches_every_suite_of_ci(self):
         selections = [select([], rotation) for rotation in range(len(SUITES))]
@@ -18,7 +18,8 @@ class Selection(unittest.TestCase):
     def test_a_slow_machine_takes_turns_at_the_due_suites(self):
         due = select(None, 0)
         self.assertCountEqual(within_budget(due, 600, 0), due)
-        self.assertEqual(within_budget(due, 3000, 0), ["system"])
+        slowest = [within_budget(due, 3000, rotation) for rotation in range(3)]
+        self.assertEqual(slowest, [["system", name] for name in FULL_SIZE_SUITES])
         turns = [within_budget(due, 1050, rotation) for rotation in range(len(due))]
         self.assertTrue(all(len(kept) < len(due) for kept in turns))
         self.assertEqual(set().union(*turns), set(due))
