@@ -132,7 +132,11 @@ pub fn job_store_dir(
     } else {
         return Ok(None);
     };
-    Ok(Some(job_dir_url(&root, job.id, job.submitted_ms)))
+    Ok(Some(job_dir_url(
+        &root,
+        job.id,
+        job.original_submitted_ms(),
+    )))
 }
 
 /// The directory that the log has for a job, or else the one that it would get.

@@ -129,6 +129,9 @@ pub struct Job {
     /// Kept here because a job may start long after its key has expired. `None` before cluster version 18.
     #[serde(default)]
     pub request_id: Option<RequestId>,
+    /// How far corrections of state time have moved `submitted_ms` back. 0 before cluster version 18.
+    #[serde(default)]
+    pub submission_shift_ms: u64,
 }
 
 /// The number of an attempt's live tasks in each phase.
@@ -270,7 +273,13 @@ impl Job {
             unblocked_ms: 0,
             failed_build: None,
             request_id: None,
+            submission_shift_ms: 0,
         }
+    }
+
+    /// The submission time as it was first recorded. Unlike `submitted_ms` it never changes, so it can name things.
+    pub fn original_submitted_ms(&self) -> u64 {
+        self.submitted_ms.saturating_add(self.submission_shift_ms)
     }
 
     /// When the current attempt reaches its time limit.

@@ -141,8 +141,10 @@ impl State {
             let cluster_version = self.cluster_version;
             self.jobs.update_each(|job| {
                 let job = Arc::make_mut(job);
+                let original_ms = job.original_submitted_ms();
                 shift_job_timers(job, shift);
                 if cluster_version >= RELEASE_0_5 {
+                    job.submission_shift_ms = original_ms.saturating_sub(job.submitted_ms);
                     shift_resize_timers(job, shift);
                 }
             })

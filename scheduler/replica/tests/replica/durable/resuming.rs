@@ -1,7 +1,7 @@
 //! Where the next attempt finds its checkpoint, also after a restore.
 
 use berth_api::{Request, Response};
-use berth_state::State;
+use berth_state::{Command, State};
 use berth_types::AttemptEnd;
 
 use super::*;
@@ -179,6 +179,27 @@ fn second_restore_of_an_early_backup_continues_after_the_first() {
     let launches = fixture.take_launches();
     assert_eq!(launches[0].key.epoch, Epoch(1_006));
     assert_eq!(launches[0].resume_from[0], newest);
+}
+
+#[test]
+fn restored_job_keeps_its_directory_when_the_clock_is_set_back() {
+    let mut fixture = StoreFixture::start(spec(1));
+    let mut backup = fixture.cluster.state().clone();
+    assert!(backup.job_stores.is_empty(), "the backup has the directory");
+    fixture.write(10);
+    fixture.make_durable(10);
+    let directory = fixture.store().url.clone();
+
+    let submitted_ms = backup.jobs[&JOB].submitted_ms;
+    for step_back_ms in [60_000, 120_000] {
+        let now_ms = submitted_ms - step_back_ms;
+        let entry = berth_fixtures::entry(0, vec![Command::SetTime { now_ms }]);
+        berth_state::apply::apply(&mut backup, 1, &entry);
+        assert!(backup.jobs[&JOB].submitted_ms <= now_ms);
+    }
+    fixture.cluster.store_requests.clear();
+    fixture.restore(backup);
+    assert_eq!(fixture.cluster.store_requests[0].job_dir.url, directory);
 }
 
 #[test]

@@ -125,6 +125,7 @@ impl Transition<'_> {
         job.not_before_ms = array.not_before_ms;
         job.unblocked_ms = array.unblocked_ms;
         job.request_id = array.request_id;
+        job.submission_shift_ms = array.submission_shift_ms;
         if status.follows_v8_rules
             && let Some(array_spec) = &array.spec.array
             && !array_spec.axes.is_empty()
