@@ -160,11 +160,9 @@ impl Transition<'_> {
             Command::SubmitWorkflow(order) => self.submit_workflow(order).into(),
             Command::CancelJob { job, user } => self.cancel_job(*job, user).into(),
             Command::ApplyPlan { plan: _, bundles } => self.apply_plan(bundles),
-            Command::RegisterNode { spec, incarnation } => {
-                self.register_node(spec, *incarnation).into()
-            }
-            Command::MarkNodeLost { node, reason } => self.mark_node_lost(*node, reason).into(),
-            Command::FenceNode { node, by_operator } => self.fence_node(*node, *by_operator).into(),
+            Command::RegisterNode { .. }
+            | Command::MarkNodeLost { .. }
+            | Command::FenceNode { .. } => self.dispatch_liveness(command),
             Command::SetDrain { node, drain } => self.set_drain(*node, drain.as_ref()).into(),
             Command::RecordTasks { node, tasks } => self.record_tasks(*node, tasks).into(),
             Command::RecordCheckpoint { .. }
@@ -221,6 +219,19 @@ impl Transition<'_> {
             Command::OpenBackfillWindows(jobs) => self.open_backfill_windows(jobs),
             Command::RecordNotes(entries) => self.record_learned_state(entries),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
+        }
+    }
+
+    fn dispatch_liveness(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::RegisterNode {
+                spec,
+                incarnation,
+                live_tasks,
+            } => self.register_node(spec, *incarnation, live_tasks).into(),
+            Command::MarkNodeLost { node, reason } => self.mark_node_lost(*node, reason).into(),
+            Command::FenceNode { node, by_operator } => self.fence_node(*node, *by_operator).into(),
+            _ => CommandResult::Done,
         }
     }
 

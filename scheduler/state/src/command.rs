@@ -93,6 +93,10 @@ pub enum Command {
         /// A number drawn at each start of the node's keeper, which supervises its tasks. A new value means that no
         /// task has survived.
         incarnation: u64,
+        /// The tasks that the agent runs and the leader expects there. A lost node stays lost if one of them has been
+        /// abandoned in the meantime. Set from cluster version 18 on.
+        #[serde(default)]
+        live_tasks: Vec<TaskKey>,
     },
     /// A node has been out of contact for too long.
     MarkNodeLost {
@@ -503,6 +507,7 @@ impl Command {
             Command::ApplyConfig(config, _) => config_since(config),
             Command::RecordSupply(InputUpdate::Build(_)) => RELEASE_0_5,
             Command::RegisterNode { spec, .. } if spec.cloud.is_some() => RELEASE_0_5,
+            Command::RegisterNode { live_tasks, .. } if !live_tasks.is_empty() => RELEASE_0_5,
             Command::RecordPods(report) => report.min_cluster_version().max(RELEASE_0_3),
             Command::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
             Command::RecordHealth { findings, .. } => {

@@ -84,6 +84,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
         StateCommand::RegisterNode {
             spec: Arc::new(spec),
             incarnation: 1,
+            live_tasks: Vec::new(),
         }
     });
     commit(&mut state, registrations.collect());

@@ -137,6 +137,7 @@ fn reboot(harness: &mut LearnedHarness, index: u32) {
     harness.cluster.commit(Command::RegisterNode {
         spec: Arc::clone(&record.spec),
         incarnation: record.incarnation + 1,
+        live_tasks: Vec::new(),
     });
 }
 

@@ -45,6 +45,7 @@ impl WhatIfCluster {
         self.apply_command(Command::RegisterNode {
             spec: spec.into(),
             incarnation: 1,
+            live_tasks: Vec::new(),
         });
         self.view.state.node_named(&name).map(|node| node.id)
     }

@@ -190,8 +190,11 @@ impl HostileRun {
         {
             // A reclaim without notice, after which spot is on offer again at once.
             let incarnation = self.cluster.now_ms;
-            self.cluster
-                .commit_ok(Command::RegisterNode { spec, incarnation });
+            self.cluster.commit_ok(Command::RegisterNode {
+                spec,
+                incarnation,
+                live_tasks: Vec::new(),
+            });
             self.cluster.finish_evictions();
             self.work_ms = self.saved_ms;
         } else {

@@ -236,6 +236,7 @@ fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
                 cluster.commit(Command::RegisterNode {
                     spec,
                     incarnation: cluster.now_ms,
+                    live_tasks: Vec::new(),
                 });
             }
         }

@@ -17,7 +17,7 @@ use super::AgentTracker;
 use super::personal_nodes::takeover_refusal;
 use super::readiness::ProbeOutcome;
 use super::standbys::SentStandby;
-use super::task_validity::is_abandoned;
+use super::task_validity::{is_abandoned, is_awaited};
 use crate::leader::Leader;
 use crate::object_store::may_use_store;
 use crate::pools::PoolManager;
@@ -162,6 +162,17 @@ fn supported_spec(mut spec: Arc<NodeSpec>, state: &State) -> Arc<NodeSpec> {
         Arc::make_mut(&mut spec).counted = ResourceCounts::default();
     }
     spec
+}
+
+/// The session's tasks that a command in flight could still abandon. Empty while older masters would not check them.
+fn live_tasks(state: &State, session: &NodeSession) -> Vec<TaskKey> {
+    if state.cluster_version < RELEASE_0_5 {
+        return Vec::new();
+    }
+    let alive = session.tasks.difference(&session.ended).copied();
+    alive
+        .filter(|key| is_awaited(state, session.node, *key))
+        .collect()
 }
 
 /// Strips the fields that 0.1.0 does not know. While such masters remain, the log stores only this much.
@@ -337,9 +348,12 @@ impl Leader<'_> {
                 .is_none()
         {
             session.registering = true;
-            let incarnation = session.incarnation;
-            self.proposals
-                .push(Command::RegisterNode { spec, incarnation }, None);
+            let command = Command::RegisterNode {
+                spec,
+                incarnation: session.incarnation,
+                live_tasks: live_tasks(self.state, session),
+            };
+            self.proposals.push(command, None);
         }
     }
 
@@ -360,7 +374,8 @@ impl Leader<'_> {
         session.node = Some(node);
         let mut alive = session.tasks.difference(&session.ended);
         if alive.any(|key| is_abandoned(self.state, node, *key)) {
-            // Tasks were abandoned during the registration, and must end before their resources are reused.
+            // Before cluster version 18 the state admits a node whose tasks were abandoned during its registration. They
+            // must end before their resources are reused.
             self.close_session_of(name, "tasks of this node were given up meanwhile", out);
             return;
         }

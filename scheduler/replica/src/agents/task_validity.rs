@@ -64,10 +64,7 @@ pub(super) fn is_abandoned(state: &State, node: NodeId, key: TaskKey) -> bool {
     is_stale && !is_awaited(state, Some(node), key)
 }
 
-/// True while the state still waits for the end of this task on this node, whether it runs or is being stopped.
+/// [`State::awaits_task`] for a session, which has no node before its first registration.
 pub(super) fn is_awaited(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
-    let Some(node) = node else { return false };
-    let orphan_record = || Some(&state.orphan_task(node, key)?.record);
-    let task = state.task_on(node, key).or_else(orphan_record);
-    task.is_some_and(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
+    node.is_some_and(|node| state.awaits_task(node, key))
 }

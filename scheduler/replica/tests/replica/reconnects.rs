@@ -92,8 +92,15 @@ fn assert_gpu_is_vacated_first(milligpu: u32, give_up: impl FnOnce(&mut ReplicaC
         vec![(old_task, running())],
     );
     cluster.resume_disk();
-    cluster.submit(gang(1));
+    // A job for each node, ahead of a gang that restarts.
+    let mut urgent = gang(1);
+    urgent.priority += 1;
+    cluster.submit(urgent.clone());
+    cluster.submit(urgent);
     assert_eq!(take_launched(&mut cluster, 3), []);
+    // A pod needs no launch, so the node must not take placements either.
+    let returned = cluster.state().node_named("n1").unwrap();
+    assert!(returned.lost && returned.jobs.is_empty(), "{returned:?}");
     assert!(
         cluster.closed.contains_key(&3),
         "the session should be closed, to get a new inventory"

@@ -74,6 +74,8 @@ pub enum Rejection {
     /// Tasks may still run on a lost node.
     #[error("jobs still wait for node {0}")]
     NodeHoldsTasks(String),
+    #[error("the node still runs an abandoned task of job {0}")]
+    AbandonedTask(JobId),
     #[error("the node has {}", summarise_errors(.0))]
     BadNode(Vec<ValidationError>),
     #[error("{0} nodes are the limit")]
@@ -209,7 +211,7 @@ impl Rejection {
             Self::KeyReused(_) => self.error(AlreadyExists, "KEY_REUSED"),
             Self::KeyExpired(_) => self.error(FailedPrecondition, "KEY_EXPIRED"),
             Self::KeyFromFuture(_) => self.error(InvalidArgument, "KEY_FROM_FUTURE"),
-            Self::ScriptChunkGone => self.error(Unavailable, "TRY_AGAIN"),
+            Self::ScriptChunkGone | Self::AbandonedTask(_) => self.error(Unavailable, "TRY_AGAIN"),
             Self::QueueFull(_) => self.error(ResourceExhausted, "QUEUE_FULL"),
             Self::NoSuchJob(_) => self.error(NotFound, "JOB_NOT_FOUND"),
             Self::AlreadyFinished(_) => self.error(FailedPrecondition, "JOB_FINISHED"),

@@ -109,6 +109,13 @@ impl State {
         tasks.find(|task| task.placement.node == node)
     }
 
+    /// True while the state waits for the end of this task on this node, whether it runs or is being stopped.
+    pub fn awaits_task(&self, node: NodeId, key: TaskKey) -> bool {
+        let orphan_record = || Some(&self.orphan_task(node, key)?.record);
+        let task = self.task_on(node, key).or_else(orphan_record);
+        task.is_some_and(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
+    }
+
     /// Returns the attempt with each original that is gone or no longer needed replaced by its copy.
     pub fn with_winning_copies(&self, job: JobId, mut attempt: Attempt) -> Attempt {
         for (rank, copy) in self.speculations_of(job) {

@@ -111,6 +111,7 @@ fn durable_checkpoints_only_advance_in_any_order_of_commands() {
             Command::RegisterNode {
                 spec: make::node("n1", 1).into(),
                 incarnation: 1,
+                live_tasks: Vec::new(),
             },
             Command::SubmitJob {
                 key: make::key(NOW_MS, 1),

@@ -106,6 +106,7 @@ fn node_that_registers_during_its_termination_takes_no_work() {
     let register = |name: &str| Command::RegisterNode {
         spec: make::node(name, 2).into(),
         incarnation: 1,
+        live_tasks: Vec::new(),
     };
     let state = state_after(&[terminate(), register("burst-0"), register("burst-1")]);
     assert!(!state.node_named("burst-0").unwrap().is_schedulable());

@@ -64,7 +64,16 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
         "OpenBackfillWindows",
         Command::OpenBackfillWindows(vec![(job, 540_000)]),
     ));
+    samples.push(("RegisterNode live tasks", register_with_live_task()));
     samples
+}
+
+fn register_with_live_task() -> Command {
+    Command::RegisterNode {
+        spec: make::node("n1", 1).into(),
+        incarnation: 99,
+        live_tasks: vec![berth_fixtures::task_key(JobId(300), 2, 1)],
+    }
 }
 
 fn site_config() -> SiteConfig {
@@ -338,6 +347,7 @@ fn cluster_commands() -> Vec<(&'static str, Command)> {
             Command::RegisterNode {
                 spec: Arc::new(spec),
                 incarnation: 99,
+                live_tasks: Vec::new(),
             },
         ),
         (

@@ -318,6 +318,7 @@ impl LifecycleScript {
         Command::RegisterNode {
             spec: Arc::new(spec),
             incarnation: args.number("inc", 1),
+            live_tasks: Vec::new(),
         }
     }
 

@@ -37,7 +37,15 @@ fn state_with_node(version: u32) -> State {
     let mut state = state_at_version(version);
     let spec = make::node("n1", 4).into();
     let incarnation = 1;
-    commit(&mut state, NOW, Command::RegisterNode { spec, incarnation });
+    commit(
+        &mut state,
+        NOW,
+        Command::RegisterNode {
+            spec,
+            incarnation,
+            live_tasks: Vec::new(),
+        },
+    );
     state
 }
 

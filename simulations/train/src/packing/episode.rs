@@ -43,6 +43,7 @@ impl PackingEpisode {
         let commands = nodes.map(|node| Command::RegisterNode {
             spec: Arc::new(node.clone()),
             incarnation: 1,
+            live_tasks: Vec::new(),
         });
         let entry = LogEntry {
             tag: ProposalTag::default(),

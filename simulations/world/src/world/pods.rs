@@ -4,7 +4,7 @@
 //!
 //! A bridge is the process that submits pods to the masters as jobs, and binds them to the nodes that they are given.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
@@ -476,7 +476,7 @@ impl ChaosSim<'_> {
     /// Starts, fails and removes bound pods, and checks that none shares its GPU.
     fn run_kubelets(&mut self) -> CheckResult {
         let kubernetes = &mut self.pods.kubernetes;
-        let mut used = BTreeSet::new();
+        let mut pods_by_gpu = BTreeMap::new();
         let live = kubernetes.list(ObjectKind::Pod).filter(|(_, pod)| {
             !["Succeeded", "Failed"].contains(&str_or_empty(&pod["status"]["phase"]))
         });
@@ -507,14 +507,15 @@ impl ChaosSim<'_> {
             if gpu.is_none() && phase != "Running" {
                 continue;
             }
+            let other_pod = pods_by_gpu.insert((machine.number, gpu), name.clone());
             let processes = machine.keeper.processes.values();
-            let mut native = processes.flat_map(|process| &process.launch.gpus);
-            let is_exclusive = gpu.is_some_and(|gpu| {
-                let is_only_pod = used.insert((machine.number, gpu));
-                is_only_pod && native.all(|share| share.gpu != gpu)
-            });
+            let native_task = processes
+                .map(|process| &process.launch)
+                .find(|launch| launch.gpus.iter().any(|share| Some(share.gpu) == gpu))
+                .map(|launch| launch.key);
+            let is_exclusive = gpu.is_some() && other_pod.is_none() && native_task.is_none();
             ChaosViolation::ensure(is_exclusive, "a pod has its GPU to itself", || {
-                format!("{pod} has {gpu:?}")
+                format!("{pod} has {gpu:?}, beside {other_pod:?} and {native_task:?}")
             })?;
 
             let draw_fault =

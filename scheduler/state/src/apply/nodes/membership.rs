@@ -10,7 +10,7 @@ use berth_types::admission::PODS_ONLY_USER;
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::units::pluralise;
 use berth_types::{
-    AttemptEnd, JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, TaskPlacement,
+    AttemptEnd, JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, TaskKey, TaskPlacement,
 };
 
 use crate::apply::Rejection;
@@ -32,6 +32,7 @@ impl Transition<'_> {
         &mut self,
         spec: &Arc<NodeSpec>,
         incarnation: u64,
+        live_tasks: &[TaskKey],
     ) -> Result<(), Rejection> {
         let errors = spec.validate();
         if !errors.is_empty() {
@@ -39,6 +40,7 @@ impl Transition<'_> {
         }
         match self.state.node_ids.get(&spec.name).copied() {
             Some(id) => {
+                self.check_none_abandoned(id, live_tasks)?;
                 self.forget_previous_machine(id)?;
                 self.reregister_node(id, spec, incarnation);
             }
@@ -46,6 +48,16 @@ impl Transition<'_> {
         }
         self.drain_if_terminating(&spec.name);
         Ok(())
+    }
+
+    /// An abandoned task's resources count as free. Launches wait for it to end, but a pod would be bound to its GPUs.
+    fn check_none_abandoned(&self, id: NodeId, live_tasks: &[TaskKey]) -> Result<(), Rejection> {
+        let is_lost = self.state.nodes.get(&id).is_some_and(|node| node.lost);
+        let mut tasks = live_tasks.iter();
+        match tasks.find(|key| is_lost && !self.state.awaits_task(id, **key)) {
+            Some(key) => Err(Rejection::AbandonedTask(key.job)),
+            None => Ok(()),
+        }
     }
 
     /// A pool's new instance does not inherit the drain, health or checkpoints of the last one with its name.

@@ -72,6 +72,7 @@ impl NodeDirectory {
         let command = Command::RegisterNode {
             spec: registered,
             incarnation,
+            live_tasks: Vec::new(),
         };
         let invalid = |reason| WorkloadSimError::InvalidNode {
             node: spec.name.clone(),
