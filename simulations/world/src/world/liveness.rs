@@ -50,6 +50,8 @@ struct ProgressCounters {
     spawned_tasks: u64,
     answered_submissions: u64,
     idle_clients: usize,
+    /// A long outage leaves the operator a backlog, and a fence within it keeps a machine off.
+    queued_operations: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -286,6 +288,7 @@ impl ChaosSim<'_> {
             spawned_tasks: self.counts.spawned,
             answered_submissions: self.counts.acknowledged + self.counts.refused,
             idle_clients: idle_clients.count(),
+            queued_operations: self.clients[self.operator()].operations.len(),
         };
         // The bridge avoids a node for minutes after its kubelet failed to start a pod.
         let mut kubelets = state.nodes.values().flat_map(|node| &node.kubelet);
