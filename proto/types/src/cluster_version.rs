@@ -20,5 +20,7 @@ pub const GUARANTEES_SINCE: u32 = 16;
 pub const REQUESTS_SINCE: u32 = 17;
 /// The cluster version of release 0.5.0. Commands and rules of `apply` that 0.4.0 lacks need it.
 pub const RELEASE_0_5: u32 = 18;
-/// The cluster version of release 0.6.0. Commands and rules of `apply` that 0.5.0 lacks need it.
-pub const RELEASE_0_6: u32 = 19;
+/// The cluster version from which unchanged training scripts are observed, and hung ones end by default.
+pub const HANGS_SINCE: u32 = 19;
+/// The cluster version of release 0.6.0. Commands and rules of `apply` that version 19 lacks need it.
+pub const RELEASE_0_6: u32 = 20;

@@ -73,7 +73,7 @@ fn unknown_name_error(field: &str, kind: &str, name: &str) -> ValidationError {
 
 impl SiteConfig {
     /// The newest cluster version that added a setting.
-    pub const VERSION: u32 = crate::cluster_version::RELEASE_0_6;
+    pub const VERSION: u32 = crate::cluster_version::HANGS_SINCE;
 
     /// A team and its ancestors, with their names. Stops one level beyond [`MAX_TEAM_DEPTH`], so that callers can
     /// detect a cycle or a tree that is too deep.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{
     ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo, TaskStores,
 };
-use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
+use berth_types::cluster_version::{HANGS_SINCE, RELEASE_0_5};
 use berth_types::{
     Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, GroupSpec, JobId,
     JobSpec, NodeId, PROGRESS_VARIABLE, Rank, SecretValue, ServiceProbe, StoreAccess, TaskKey,
@@ -535,7 +535,7 @@ pub(crate) fn has_default_hooks(state: &State, job: &Job, group: &GroupSpec) -> 
     let spec = &job.spec;
     let has_ranks = (group.gang && group.max_workers > 1) || group.resources.devices() > 1;
     has_ranks
-        && state.initial_version >= RELEASE_0_6
+        && state.initial_version >= HANGS_SINCE
         && matches!(job.kind(), JobKind::Command | JobKind::Script)
         && spec.is_in_main_world(group)
         && spec.launcher_of(group).is_none()
@@ -604,7 +604,7 @@ fn build_launch(
         queue: spec.queue.clone(),
         joins: false,
         prefers_hip: state.initial_version >= RELEASE_0_5,
-        spares_helpers: state.initial_version >= RELEASE_0_6,
+        spares_helpers: state.initial_version >= HANGS_SINCE,
         has_default_hooks: has_default_hooks(state, job, &spec.groups[group]),
         stores: layout.dataset_stores.clone(),
         environment: spec.environment_id(),

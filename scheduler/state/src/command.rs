@@ -52,13 +52,14 @@ pub struct LogEntry {
 /// - 6 adds arrays, dependencies and [`Command::ChangeJob`].
 /// - 7 adds job environments, secrets and node admission.
 /// - 8 to 14 were [never released](berth_types::unreleased).
-/// - 15 is [`RELEASE_0_3`], 16 is [`GUARANTEES_SINCE`], 17 is [`REQUESTS_SINCE`], 18 is [`RELEASE_0_5`], and
-///   19 is [`RELEASE_0_6`].
+/// - 15 is [`RELEASE_0_3`], 16 is [`GUARANTEES_SINCE`], 17 is [`REQUESTS_SINCE`], 18 is [`RELEASE_0_5`],
+///   19 is [`HANGS_SINCE`], and 20 is [`RELEASE_0_6`].
 ///
 /// Release 0.1.0 has version 4, 0.2.0 has 7, 0.3.0 has 15, 0.4.0 has 17, and 0.5.0 has 18.
-pub const CLUSTER_VERSION: u32 = 19;
+pub const CLUSTER_VERSION: u32 = 20;
 pub use berth_types::cluster_version::{
-    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, RELEASE_0_6, REQUESTS_SINCE, SETUP_SINCE,
+    GUARANTEES_SINCE, HANGS_SINCE, RELEASE_0_3, RELEASE_0_5, RELEASE_0_6, REQUESTS_SINCE,
+    SETUP_SINCE,
 };
 
 /// A change to the replicated state.
@@ -494,7 +495,7 @@ pub enum StragglerEvent {
 fn config_since(config: &SiteConfig) -> u32 {
     let limits = || config.queues.values().map(|queue| &queue.limits);
     if limits().any(|limits| limits.end_hung_jobs.is_some()) {
-        RELEASE_0_6
+        HANGS_SINCE
     } else if !config.pools.is_empty() || limits().any(|limits| limits.needs_release_0_5()) {
         RELEASE_0_5
     } else {

@@ -9,7 +9,7 @@
 //!   cooldown, so no node after the first stands out.
 //! - One user's failures never suffice, unless the same program runs well elsewhere.
 
-use berth_types::cluster_version::RELEASE_0_6;
+use berth_types::cluster_version::HANGS_SINCE;
 use berth_types::{AttemptPhase, JobId, JobSpec, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -101,7 +101,7 @@ fn implicates_node(state: &State, node: NodeId, failures: &[&TaskFailure]) -> bo
     // Look for the same program running elsewhere since before enough failures here. It may have started after the
     // oldest one.
     let first = match failures.len().checked_sub(MIN_FAILED_JOBS) {
-        Some(index) if state.cluster_version >= RELEASE_0_6 => &failures[index],
+        Some(index) if state.cluster_version >= HANGS_SINCE => &failures[index],
         _ => first,
     };
     let runs_well = |job: &Job| {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use berth_agent_protocol::Directive;
 use berth_state::command::StragglerEvent;
 use berth_state::{Job, JobKind, State};
-use berth_types::cluster_version::RELEASE_0_6;
+use berth_types::cluster_version::HANGS_SINCE;
 use berth_types::{
     AttemptPhase, NodeId, Rank, RankPhase, RankReport, RankStatus, TaskActivity, TaskKey,
     TaskPhase, TaskRecord,
@@ -155,7 +155,7 @@ impl HangWatch {
             is_observed
                 && workers.all(|task| steps_in_lockstep(job, task.placement.rank))
                 && job.kind() != JobKind::Allocation
-                && setting.unwrap_or(state.initial_version >= RELEASE_0_6)
+                && setting.unwrap_or(state.initial_version >= HANGS_SINCE)
         };
         job.spec
             .restart
