@@ -11,6 +11,7 @@ use berth_types::{
 use crate::bounded_map::BoundedMap;
 use crate::builds::BuildTracker;
 use crate::checkpoints::AttemptCheckpoints;
+use crate::disk::DiskLink;
 use crate::effect::{AgentEffect, StopSignal, TaskMessage};
 use crate::fence::Fence;
 use crate::gpus::GpuTracker;
@@ -101,6 +102,7 @@ pub struct AgentCore {
     pub(crate) stores_session: Option<u64>,
     pub(crate) standbys: StandbyPool,
     pub(crate) builds: BuildTracker,
+    pub(crate) disk: DiskLink,
     pub(crate) lease: LeaderLease,
     pub(crate) tasks: BTreeMap<TaskKey, LocalTask>,
     /// Jobs that may have tasks which wait to be started.
@@ -157,6 +159,7 @@ impl AgentCore {
             stores_session: None,
             standbys: StandbyPool::default(),
             builds: BuildTracker::default(),
+            disk: DiskLink::default(),
             lease: LeaderLease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
             waiting_jobs: BTreeSet::new(),
@@ -270,6 +273,7 @@ impl AgentCore {
             AgentInput::Imports(key, imports) => self.on_imports(key, imports),
             AgentInput::Standby { key, result } => self.on_standby_result(key, result, effects),
             AgentInput::Build(input) => self.on_build_input(input),
+            AgentInput::Disk(input) => self.on_disk_input(now_ms, input, effects),
             AgentInput::Tick => self.on_tick(now_ms, effects),
         }
     }
@@ -510,6 +514,7 @@ impl AgentCore {
                         | TaskEvent::CopyFailed { .. }
                         | TaskEvent::UploadEnded(..)
                         | TaskEvent::Builds(..)
+                        | TaskEvent::FileOwners(..)
                         | TaskEvent::Ranks(..)
                         | TaskEvent::Activity(..)
                         | TaskEvent::NotResumed { .. }

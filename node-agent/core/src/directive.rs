@@ -32,6 +32,7 @@ impl AgentCore {
             self.announce_shards(now_ms);
         }
         self.apply_build_orders(session, &mut directive, effects);
+        self.apply_disk_orders(session, &mut directive, effects);
         self.apply_orders(now_ms, session, directive, effects);
         // Last, so that it covers tasks that this directive starts.
         if self.has_leased_tasks() {

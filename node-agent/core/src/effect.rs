@@ -213,6 +213,7 @@ pub enum AgentEffect {
     /// Probe a replica. Answered by [`AgentInput::Probed`](crate::AgentInput::Probed), even on a timeout.
     Probe(ReplicaProbe),
     Build(crate::BuildEffect),
+    Disk(crate::DiskEffect),
     /// Fetch a job's files and import its libraries. Answered by [`AgentInput::Standby`](crate::AgentInput::Standby).
     StartStandby {
         /// The key under which the keeper holds the standby.

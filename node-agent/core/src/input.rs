@@ -207,6 +207,7 @@ pub enum AgentInput {
     /// A task reported the libraries that it has imported.
     Imports(TaskKey, Arc<PythonImports>),
     Build(crate::BuildInput),
+    Disk(crate::DiskInput),
     /// A standby became ready or ended.
     Standby {
         /// As in [`AgentEffect::StartStandby`](crate::AgentEffect::StartStandby).

@@ -1,7 +1,8 @@
 //! The node agent's decision logic: reconciles the tasks on one node with the leader's directives.
 //!
 //! This crate holds each task's state machine and environment, the fence against stale or foreign leaders, master
-//! addresses, tombstones, the lease and checkpoint tracking. It must not use sockets, processes, files, clocks or an
+//! addresses, tombstones, the lease, checkpoint tracking and the [`retention`] of files. It must not use sockets,
+//! processes, files, clocks or an
 //! async runtime. Two I/O shells run the same code, feeding it [`AgentInput`]s and performing its [`AgentEffect`]s: the
 //! daemon (`berth-agent`) and the chaos simulation (`berth-world`).
 //!
@@ -26,6 +27,7 @@ mod checkpoints;
 mod copies;
 mod core;
 mod directive;
+mod disk;
 pub mod effect;
 pub mod env;
 pub mod fence;
@@ -44,6 +46,7 @@ mod progress;
 mod ranks;
 mod readiness;
 mod regroup;
+pub mod retention;
 pub mod roster;
 mod shutdown;
 mod standby;
@@ -55,6 +58,7 @@ mod usage;
 
 pub use crate::core::{AgentConfig, AgentCore};
 pub use builds::{BuildEffect, BuildInput, is_build};
+pub use disk::{DiskEffect, DiskInput};
 pub use effect::{AgentEffect, PruneOrder, StopSignal, TaskMessage, TaskProcesses};
 pub use fence::{DirectiveRejection, Fence};
 pub use gpus::{GpuObservation, ObservedProcess};

@@ -9,7 +9,9 @@ use crate::core::AgentCore;
 /// A source of node health verdicts. The node takes new tasks only if none reports a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum HealthSource {
-    /// The agent's check of free disk space.
+    /// Free space on the data directory's disk, after all that retention can do.
+    DataDisk,
+    /// The agent's check of other disks, and of hung or read-only ones.
     DiskSpace,
     /// The operator's program.
     HealthCheck,

@@ -79,6 +79,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         } => agent.start_standby(key, order, has_process),
         AgentEffect::EndStandby { key } => agent.end_standby(key),
         AgentEffect::Build(effect) => agent.on_build_effect(effect),
+        AgentEffect::Disk(_) => {}
         AgentEffect::Probe(probe) => agent.probe_replica(probe),
         AgentEffect::RunCheck { check } => agent.run_check(check),
         AgentEffect::SendToTask { key, message } => agent.send_to_task(key, &message),

@@ -23,8 +23,8 @@ use berth_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BuildOrder, BuildReport, PythonImports, ResumeSource, StandbyOrder, TaskStores, UploadOrder,
-    UploadResult, VerifiedShard,
+    BuildOrder, BuildReport, FileOwnerAnswer, FileOwnerQuery, PythonImports, ResumeSource,
+    StandbyOrder, TaskStores, UploadOrder, UploadResult, VerifiedShard,
 };
 
 /// Maximum tasks on a node, including ended ones that are not yet recorded. Fits two jobs of the largest size.
@@ -369,6 +369,14 @@ pub struct Directive {
     /// Tasks whose jobs make no step. Each is answered by [`TaskEvent::Activity`].
     #[serde(default)]
     pub probe_activity: Vec<TaskKey>,
+    /// Whether the leader understands [`TaskEvent::FileOwners`].
+    #[serde(default)]
+    pub knows_file_owners: bool,
+    #[serde(default)]
+    pub file_owners: Vec<FileOwnerAnswer>,
+    /// The cluster began with 0.6.0 or later, so the agent's stricter defaults for its disk apply.
+    #[serde(default)]
+    pub has_strict_disks: bool,
 }
 
 /// Confirms that the leader knows of an attempt's epilog, so that the epilog sees its job as completing.
@@ -460,6 +468,8 @@ pub enum TaskEvent {
     Ranks(TaskKey, Vec<RankReport>),
     /// Answers [`Directive::probe_activity`].
     Activity(TaskKey, TaskActivity),
+    /// Answered by [`Directive::file_owners`].
+    FileOwners(FileOwnerQuery),
 }
 
 /// An agent's message to the leader.

@@ -7,6 +7,7 @@
 
 mod agent;
 mod builds;
+mod file_owners;
 mod object_store;
 pub mod standby;
 pub mod step;
@@ -18,6 +19,7 @@ pub use agent::{
 };
 pub use berth_types::ShardHolder;
 pub use builds::{BuildOrder, BuildReport};
+pub use file_owners::{FileOwnerAnswer, FileOwnerQuery, MAX_QUERIED_JOBS};
 pub use object_store::{
     DurableCopy, ResumeSource, TaskStores, UploadFailure, UploadOrder, UploadResult, VerifiedShard,
 };

@@ -1,7 +1,8 @@
 //! Protobuf conversions for directives and agent reports.
 
 use berth_agent_protocol::{
-    AgentReport, CheckpointInterval, Directive, PreemptionNotice, SignalTime, TaskEvent, Tombstone,
+    AgentReport, CheckpointInterval, Directive, FileOwnerAnswer, FileOwnerQuery, PreemptionNotice,
+    SignalTime, TaskEvent, Tombstone,
 };
 use berth_types::orphan::TaskDescription;
 use berth_types::{CertIdentity, Epoch, JobId, TaskExit, TaskInventory, TaskKey, UsageReport};
@@ -22,6 +23,10 @@ convert! { PreemptionNotice: From<v1::Notice> { job, epoch, save_ms } }
 
 convert! { CheckpointInterval: From<v1::CheckpointInterval> { job, epoch, interval_ms } }
 
+convert! { FileOwnerQuery: From<v1::FileOwnerQuery> { id, jobs } }
+
+convert! { FileOwnerAnswer: From<v1::FileOwnerAnswer> { id, needed, redundant, finished, unknown } }
+
 convert! {
     Directive: TryFrom<v1::Directive> |value, wire| {
         cluster_id, term, applied,
@@ -31,6 +36,7 @@ convert! {
         masters, checks, show_stacks, shares, notices, intervals, signals, copy, drop_copies,
         stop_tasks, knows_stores, uploads, cancel_uploads, site_store, save_outputs,
         knows_builds, builds, cancel_builds, idle_timeout_jobs, knows_ranks, probe_activity,
+        knows_file_owners, file_owners, has_strict_disks,
     }
     encode {
         checkpoints_recorded: value.checkpoints_recorded.iter()
@@ -140,6 +146,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
             TaskEvent::Builds(report) => Kind::Builds(report.as_ref().into()),
             TaskEvent::Ranks(key, ranks) => Kind::Ranks(progress::encode_ranks(key, ranks)),
             TaskEvent::Activity(key, seen) => Kind::Activity(progress::encode_activity(key, seen)),
+            TaskEvent::FileOwners(query) => Kind::FileOwners(query.into()),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -197,6 +204,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
             Kind::Builds(report) => Self::Builds(Box::new(report.into())),
             Kind::Ranks(reports) => progress::decode_ranks(reports)?,
             Kind::Activity(activity) => progress::decode_activity(activity)?,
+            Kind::FileOwners(query) => Self::FileOwners(query.into()),
             Kind::NotResumed(key) => Self::NotResumed(nested(key, "not_resumed")?),
             Kind::Usage(wire) => {
                 let report = UsageReport {

@@ -127,6 +127,8 @@ fn header_only(directive: &v1::Directive) -> v1::Directive {
         knows_stores: directive.knows_stores,
         knows_builds: directive.knows_builds,
         knows_ranks: directive.knows_ranks,
+        knows_file_owners: directive.knows_file_owners,
+        has_strict_disks: directive.has_strict_disks,
         reboot: directive.reboot,
         idle_timeout_jobs: directive.idle_timeout_jobs.clone(),
         ..v1::Directive::default()

@@ -68,6 +68,15 @@ impl AttemptEnd {
     pub const FROM_LOST: &str =
         "it has `checkpoint.from`, but all its checkpoints are missing or damaged";
 
+    /// Follows the reason of a task that has filled its node's disk, from cluster version 20 on.
+    pub const NO_RESTART: &str = "; a restart would fill it again";
+
+    /// True if a node has stopped the attempt to protect its disk, which is final.
+    pub fn has_filled_disk(&self) -> bool {
+        matches!(self, Self::Failed { reason, .. }
+            if ExitFlags::from_reason(reason).filled_disk && reason.ends_with(Self::NO_RESTART))
+    }
+
     /// True if the attempt was stopped because it would have trained from scratch.
     pub fn is_from_lost(&self) -> bool {
         matches!(self, Self::NotStarted { reason } if reason.starts_with(Self::FROM_LOST))
@@ -229,6 +238,8 @@ pub struct ExitFlags {
     pub exceeded_memory: bool,
     /// The process did not start, because the account rules forbid root.
     pub was_root_refused: bool,
+    /// The node killed the process, because its job was filling the disk.
+    pub filled_disk: bool,
 }
 
 impl ExitFlags {
@@ -247,6 +258,7 @@ impl ExitFlags {
             was_signalled: reason.contains("signal"),
             exceeded_memory: reason.contains(TaskExit::OVER_MEMORY_LIMIT),
             was_root_refused: reason.contains(TaskExit::ROOT_REFUSED),
+            filled_disk: reason.starts_with(TaskExit::FILLED_DISK),
         }
     }
 }
@@ -258,6 +270,7 @@ impl TaskExit {
     pub const WARM_START: &str = "it started from a standby";
     pub const OVER_MEMORY_LIMIT: &str = "out of memory: it used up";
     pub const ROOT_REFUSED: &str = "is root, which runs no tasks";
+    pub const FILLED_DISK: &str = "stopped for filling the node's disk";
 
     pub fn flags(&self) -> ExitFlags {
         ExitFlags::from_reason(&self.reason)

@@ -21,6 +21,7 @@ mod checkpoint_intervals;
 mod directives;
 mod epilogs;
 mod eviction_notices;
+mod file_owners;
 mod generations;
 mod health;
 mod host;

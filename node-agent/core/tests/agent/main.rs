@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod builds;
+mod disk;
 mod durable;
 mod gpus;
 mod harness;
@@ -10,6 +11,7 @@ mod invariants;
 mod lease_expiry;
 mod model;
 mod notice;
+mod retention;
 mod scripts;
 mod standby;
 mod task_limit;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::{CheckpointInterval, Directive, PreemptionNotice, SignalTime};
-use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5};
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5, RELEASE_0_6};
 use berth_types::{
     AllocationKind, Attempt, AttemptPhase, Epoch, JobId, JobProgress, NodeId, StopCause,
     StopNotice, TaskExit, TaskInventory, TaskKey, TaskPhase,
@@ -118,6 +118,8 @@ impl Leader<'_> {
                 knows_stores: self.state.cluster_version >= RELEASE_0_5,
                 knows_builds: self.state.cluster_version >= RELEASE_0_5,
                 knows_ranks: true,
+                knows_file_owners: true,
+                has_strict_disks: self.state.initial_version >= RELEASE_0_6,
                 masters,
                 revoked,
                 revoked_people,
@@ -166,6 +168,7 @@ fn is_empty(directive: &Directive) -> bool {
         && directive.cancel_uploads.is_empty()
         && directive.builds.is_empty()
         && directive.cancel_builds.is_empty()
+        && directive.file_owners.is_empty()
 }
 
 /// The parts of the leader's memory that decide when tasks checkpoint and stop.

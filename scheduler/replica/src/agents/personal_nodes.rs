@@ -85,6 +85,7 @@ impl Leader<'_> {
             | TaskEvent::CopyStore(_)
             | TaskEvent::CopyFailed { .. }
             | TaskEvent::Builds(_)
+            | TaskEvent::FileOwners(_)
             | TaskEvent::OutputProgress(_) => true,
         });
     }

@@ -144,6 +144,7 @@ impl<'r> Leader<'r> {
                 TaskEvent::Membership(key, membership) => self.on_membership(id, key, membership),
                 TaskEvent::Imports(key, imports) => self.on_imports(id, key, imports),
                 TaskEvent::Builds(report) => self.on_build_report(id, *report),
+                TaskEvent::FileOwners(query) => self.on_file_owner_query(id, &query),
                 TaskEvent::Standbys(ready) => self.on_standbys(id, ready),
                 TaskEvent::CheckpointVerified { job, record, .. }
                     if self.is_regrouped_out(id, job, record.epoch) => {}

@@ -16,6 +16,7 @@ mod cost;
 mod disk;
 mod durable;
 mod failure_cause;
+mod file_owners;
 mod forwarding;
 mod gangs;
 mod gateway_reports;

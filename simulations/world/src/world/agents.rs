@@ -279,7 +279,7 @@ impl ChaosSim<'_> {
             AgentEffect::CopyCheckpoint(order) => self.copy_checkpoint(agent, order),
             AgentEffect::DropCopies(keys) => self.drop_copies(agent, &keys),
             // Simulated tasks have no output.
-            AgentEffect::ArchiveOutputs { .. } => {}
+            AgentEffect::ArchiveOutputs { .. } | AgentEffect::Disk(_) => {}
             AgentEffect::SaveOutputs(order) => self.save_outputs(agent, order),
             // Simulated agents have no GPU driver, hooks or shared directories, and do not offer reboots.
             AgentEffect::PollGpus { .. }

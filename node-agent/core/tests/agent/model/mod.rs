@@ -387,6 +387,7 @@ impl NodeModel {
             | AgentEffect::SampleProcesses(_)
             | AgentEffect::KillProcess { .. }
             | AgentEffect::SaveMasters(_)
+            | AgentEffect::Disk(_)
             | AgentEffect::Rejected { .. } => {}
         }
     }

@@ -1,6 +1,6 @@
 //! Completes an attempt, and decides whether its job finishes, restarts or is held.
 //!
-//! - Completed, cancelled or timed out: the job is finished.
+//! - Completed, cancelled, timed out, or stopped for filling a disk: the job is finished.
 //! - Failed with [`EXIT_REQUEUE`]: requeued after its back-off, at most [`MAX_REQUEUES`] times.
 //! - Failed after sharing its GPUs: requeued at once, and gets its own GPUs from then on.
 //! - Failed or hung after a restart that Berth chose, before its next checkpoint: requeued at once, and Berth no longer
@@ -331,7 +331,7 @@ impl Transition<'_> {
         if is_replica_failure(job, end) {
             return Some(retry(services::next_backoff_ms(job), reason));
         }
-        if has_used_only_run(job, end) || end.is_from_lost() {
+        if has_used_only_run(job, end) || end.is_from_lost() || end.has_filled_disk() {
             return Some(NextAction::Finish(end.outcome(), reason));
         }
         Some(match end {
@@ -413,7 +413,7 @@ impl Transition<'_> {
 pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
         _ if is_replica_failure(job, end) => true,
-        _ if has_used_only_run(job, end) || end.is_from_lost() => false,
+        _ if has_used_only_run(job, end) || end.is_from_lost() || end.has_filled_disk() => false,
         AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
             if job.has_failed_warm() || job.is_resume_unproven() =>
         {
@@ -455,11 +455,13 @@ fn has_used_only_run(job: &Job, end: &AttemptEnd) -> bool {
     job.spec.runs_once() && matches!(end, Evicted { .. } | GpuFault { .. } | NodeLost { .. })
 }
 
-/// A server that ends has failed, whatever its exit code.
+/// A server that ends has failed, whatever its exit code. One that has filled a disk is replaced instead of restarted,
+/// so that its files can go.
 fn is_replica_failure(job: &Job, end: &AttemptEnd) -> bool {
     use AttemptEnd::{Completed, Failed, Hung, TimedOut};
     job.kind() == JobKind::Replica
         && matches!(end, Completed | Failed { .. } | Hung { .. } | TimedOut)
+        && !end.has_filled_disk()
 }
 
 /// True if a task ran until the signal before the time limit was due.

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
     AttemptEnd, AttemptPhase, GroupSpec, JobId, LostNodePolicy, NodeId, Rank, StopScope, TaskExit,
@@ -244,6 +244,14 @@ impl Transition<'_> {
     ) {
         let reason = truncate_reason(&exit.reason);
         let code = exit.code;
+        if exit.flags().filled_disk
+            && lost_node.is_none()
+            && self.state.cluster_version >= RELEASE_0_6
+        {
+            let reason = reason + AttemptEnd::NO_RESTART;
+            self.fail_for_good(id, AttemptEnd::Failed { rank, code, reason });
+            return;
+        }
         let end = if let Some(node) = lost_node {
             AttemptEnd::NodeLost { node }
         } else if let Some(end) = self.blame_hardware(id, rank, exit) {
@@ -260,6 +268,21 @@ impl Transition<'_> {
             }
         }
         self.fail_attempt(id, rank, end);
+    }
+
+    /// Stops the whole attempt, even if the task is independent. The failures of other ranks may have arrived first,
+    /// and are only the consequence.
+    fn fail_for_good(&mut self, id: JobId, end: AttemptEnd) {
+        let is_decided = match self.attempt_of(id).map(|attempt| &attempt.phase) {
+            Some(AttemptPhase::Stopping(first @ AttemptEnd::Failed { .. })) => {
+                first.has_filled_disk()
+            }
+            Some(AttemptPhase::Stopping(_)) | None => true,
+            Some(AttemptPhase::Starting | AttemptPhase::Running) => false,
+        };
+        if !is_decided {
+            self.stop_tasks(id, end);
+        }
     }
 
     /// Makes the earliest failure the attempt's cause. Other ranks fail moments after the first, and their reports may
@@ -280,6 +303,7 @@ impl Transition<'_> {
             matches!(phase, Some(TaskPhase::Ended { at_ms: first_ms, .. }) if at_ms < first_ms);
         // A final failure did not wait for lost nodes, so the new cause must not change whether the job restarts.
         if is_earlier
+            && !recorded.has_filled_disk()
             && may_run_again(job, recorded) == may_run_again(job, end)
             && let Some(attempt) = self.attempt_of_mut(id)
         {

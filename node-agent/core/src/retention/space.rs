@@ -1,0 +1,102 @@
+//! The levels of a disk's free space, and the limits that follow from its size.
+
+const DEFAULT_RESERVE_BYTES: u64 = 1 << 30;
+/// Caps the default reserve at the disk size divided by this, so that small disks stay usable.
+const RESERVE_DISK_DIVISOR: u64 = 10;
+/// Applies to file systems with a fixed inode count. A task creates a handful of files when it starts.
+const MIN_FREE_INODES: u64 = 1_000;
+/// Cleaning begins this far above the reserve, so that a burst of writes finds room.
+const HEADROOM_BYTES: u64 = 1 << 30;
+const HEADROOM_DISK_DIVISOR: u64 = 8;
+const DEFAULT_LOG_CAP_BYTES: u64 = 1 << 30;
+const MIN_LOG_CAP_BYTES: u64 = 64 << 10;
+/// The fastest writing that polling keeps up with.
+const MAX_WRITE_BYTES_PER_MS: u64 = 4 << 20;
+const POLL_RANGE_MS: (u64, u64) = (10, 1_000);
+
+/// A reading of a file system.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// As in [`FileFacts::disk`](super::FileFacts::disk).
+    pub disk: u64,
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    /// 0 if the file system allocates inodes on demand.
+    pub total_inodes: u64,
+    pub free_inodes: u64,
+}
+
+/// Recovery needs a quarter more than the minimum, so that the state does not flap with every log line.
+fn with_hysteresis(min: u64) -> u64 {
+    min.saturating_add(min / 4)
+}
+
+impl DiskSpace {
+    pub fn reserve(&self, configured: Option<u64>) -> u64 {
+        configured.unwrap_or(DEFAULT_RESERVE_BYTES.min(self.total_bytes / RESERVE_DISK_DIVISOR))
+    }
+
+    fn min_inodes(&self) -> u64 {
+        MIN_FREE_INODES.min(self.total_inodes / RESERVE_DISK_DIVISOR)
+    }
+
+    /// The error says what is short, and how much is left.
+    pub fn check(&self, reserve: Option<u64>, was_full: bool) -> Result<(), String> {
+        if reserve == Some(0) {
+            return Ok(());
+        }
+        let threshold = |min| if was_full { with_hysteresis(min) } else { min };
+        let reserve = self.reserve(reserve);
+        if self.free_bytes < threshold(reserve) {
+            let free_mib = self.free_bytes >> 20;
+            let reserve_mib = reserve >> 20;
+            return Err(format!(
+                "has {free_mib} MiB left on its disk, and {reserve_mib} MiB are kept free (`disk.reserve`)"
+            ));
+        }
+        if self.free_inodes < threshold(self.min_inodes()) {
+            let left = self.free_inodes;
+            return Err(format!("has room for only {left} more files on its disk"));
+        }
+        Ok(())
+    }
+
+    fn lacks_inodes(&self) -> bool {
+        self.free_inodes < 2 * self.min_inodes()
+    }
+
+    pub(super) fn wants_cleaning(&self, reserve: Option<u64>) -> bool {
+        let headroom = HEADROOM_BYTES.min(self.total_bytes / HEADROOM_DISK_DIVISOR);
+        let wanted = with_hysteresis(self.reserve(reserve)).saturating_add(headroom);
+        reserve != Some(0) && (self.free_bytes < wanted || self.lacks_inodes())
+    }
+
+    /// How much a cleaning should free. 0 if inodes are short, since files of any size help then.
+    pub(super) fn missing_bytes(&self, reserve: Option<u64>) -> u64 {
+        if self.lacks_inodes() {
+            return 0;
+        }
+        let missing = with_hysteresis(self.reserve(reserve)).saturating_sub(self.free_bytes);
+        missing.max(self.reserve(None) / 4)
+    }
+
+    /// How much of each log is kept. `configured` is `disk.max_log`, where 0 leaves only the limit that the disk sets.
+    pub fn log_cap(&self, configured: Option<u64>, is_strict: bool) -> u64 {
+        let cap = match configured {
+            None if is_strict => DEFAULT_LOG_CAP_BYTES.min(self.total_bytes / 16),
+            None | Some(0) => u64::MAX,
+            Some(bytes) => bytes,
+        };
+        cap.min(self.total_bytes / 4).max(MIN_LOG_CAP_BYTES)
+    }
+
+    /// How much of each running task's log is kept while the disk is short.
+    pub(super) fn short_log_cap(&self) -> u64 {
+        (self.reserve(None) / 16).max(MIN_LOG_CAP_BYTES)
+    }
+
+    /// How soon to look at the disk again while tasks run, so that they cannot fill it unseen.
+    pub fn poll_ms(&self) -> u64 {
+        (self.free_bytes / 4 / MAX_WRITE_BYTES_PER_MS).clamp(POLL_RANGE_MS.0, POLL_RANGE_MS.1)
+    }
+}

@@ -1,0 +1,408 @@
+//! Tests of the retention rule: expiry, the order in which files give way, stops and drains.
+
+mod node;
+
+use berth_agent_core::retention::FileKind::{
+    Cached, Checkpoints, Copies, OlderCheckpoints, Upload,
+};
+use berth_agent_core::retention::{
+    CacheKind, DeletionCause, DiskSpace, FileFacts, FileSet, JobWrites, RetentionStep, SpaceDemand,
+};
+use berth_types::JobId;
+use proptest::prelude::*;
+
+use node::{DAY_MS, DISK_MIB, Leader, MIB, SimulatedNode, set, sized, task};
+
+fn deleted(node: &SimulatedNode) -> Vec<FileSet> {
+    node.deleted.iter().map(|(set, _)| set.clone()).collect()
+}
+
+fn with_results(mib: u64) -> FileFacts {
+    FileFacts {
+        has_results: true,
+        ..sized(mib)
+    }
+}
+
+#[test]
+fn checkpoints_expire_a_full_period_after_their_job_finishes_across_restarts() {
+    let mut node = SimulatedNode::new();
+    node.needed.insert(JobId(1));
+    node.keep(set(1, Checkpoints), sized(5));
+    node.pass(30 * DAY_MS);
+    node.needed.clear();
+    node.pass(60_000);
+    node.pass(6 * DAY_MS);
+    node.restart_agent();
+    node.pass(DAY_MS - 60_000);
+    assert_eq!(node.deleted, []);
+    node.pass(60_000);
+    assert_eq!(
+        node.deleted,
+        [(set(1, Checkpoints), DeletionCause::Expired)]
+    );
+    assert!(node.marks.is_empty());
+}
+
+#[test]
+fn old_checkpoints_get_their_period_from_the_first_answer_of_a_current_leader() {
+    let mut node = SimulatedNode::new();
+    node.leader = Leader::Old;
+    for set in [task(1), set(1, Upload), set(1, Checkpoints)] {
+        node.keep(set, sized(5));
+    }
+    node.pass(90 * DAY_MS);
+    assert_eq!(deleted(&node), [task(1), set(1, Upload)]);
+    node.leader = Leader::Current;
+    node.pass(60_000);
+    node.pass(7 * DAY_MS - 60_000);
+    assert_eq!(node.files.len(), 1);
+    node.pass(60_000);
+    assert!(node.files.is_empty());
+}
+
+#[test]
+fn checkpoint_that_was_inherited_since_the_last_answer_stays() {
+    let mut node = SimulatedNode::new();
+    node.keep(set(1, Checkpoints), sized(100));
+    node.pass(0);
+    node.needed.insert(JobId(1));
+    node.foreign_bytes = 850 * MIB;
+    node.pass(30 * DAY_MS);
+    node.run(5_000);
+    assert_eq!(node.deleted, []);
+    let drain = node.drain.clone().unwrap();
+    assert!(drain.ends_with("job 1 holds 100 MiB there"), "{drain}");
+
+    node.needed.clear();
+    node.run(3_000);
+    assert!(node.files.is_empty() && node.drain.is_none());
+}
+
+#[test]
+fn copies_of_a_job_that_a_backup_lacks_expire() {
+    let mut node = SimulatedNode::new();
+    node.unknown.insert(JobId(1));
+    node.keep(set(1, Copies), sized(5));
+    node.pass(0);
+    node.pass(6 * DAY_MS);
+    assert_eq!(node.deleted, []);
+    node.pass(DAY_MS);
+    assert_eq!(deleted(&node), [set(1, Copies)]);
+}
+
+#[test]
+fn tasks_expire_by_count_unless_the_store_has_yet_to_get_them() {
+    let mut node = SimulatedNode::with_limits(DAY_MS, 2);
+    node.awaits_store = true;
+    for job in 1..=21 {
+        node.keep(task(job), sized(0));
+    }
+    node.keep(set(2, Checkpoints), sized(1));
+    node.pass(0);
+    assert_eq!(deleted(&node), [task(1)]);
+    node.awaits_store = false;
+    node.pass(0);
+    assert!(
+        node.files
+            .keys()
+            .eq(&[set(2, Checkpoints), task(20), task(21)])
+    );
+}
+
+#[test]
+fn cache_expires_by_default_only_on_a_new_cluster() {
+    let mut node = SimulatedNode::new();
+    node.retention.set_strict(false);
+    let image = set(0, Cached(CacheKind::Download, "image".into()));
+    let archive = set(0, Cached(CacheKind::UploadArchive, "upload".into()));
+    node.keep(image.clone(), sized(1));
+    node.keep(archive.clone(), sized(1));
+    node.pass(31 * DAY_MS);
+    assert_eq!(deleted(&node), std::slice::from_ref(&archive));
+    node.retention.set_strict(true);
+    node.pass(0);
+    assert_eq!(deleted(&node), [archive, image]);
+}
+
+#[test]
+fn files_give_way_cheapest_first_and_then_the_writer_is_stopped() {
+    let saved = FileFacts {
+        is_saved: true,
+        ..with_results(20)
+    };
+    let fetched = FileFacts {
+        is_fetched: true,
+        ..with_results(20)
+    };
+    let order = [
+        (
+            set(0, Cached(CacheKind::Download, "image".into())),
+            sized(20),
+        ),
+        (set(1, Copies), sized(20)),
+        (task(2), saved),
+        (set(3, OlderCheckpoints), sized(20)),
+        (set(3, Checkpoints), sized(20)),
+        (task(4), sized(20)),
+        (task(5), fetched),
+        (task(6), sized(20)),
+        (set(7, Upload), sized(20)),
+        (task(7), with_results(20)),
+    ];
+    let mut node = SimulatedNode::new();
+    node.redundant.insert(JobId(1));
+    node.needed.insert(JobId(6));
+    // The costliest tiers are the oldest.
+    for index in [8, 9, 7, 4, 5, 6, 3, 0, 1, 2] {
+        node.keep(order[index].0.clone(), order[index].1);
+    }
+    node.keep(set(6, Checkpoints), sized(20));
+    node.keep(set(6, Upload), sized(20));
+    node.pass(0);
+    while node.stopped.is_empty() {
+        node.write(9, 2);
+        node.run(100);
+    }
+    assert_eq!(deleted(&node)[..order.len()], order.map(|(set, _)| set));
+    assert_eq!(node.stopped, [JobId(9)]);
+    node.run(10_000);
+    assert!(
+        node.files.contains_key(&set(6, Checkpoints)) && node.files.contains_key(&set(6, Upload))
+    );
+    assert!(node.drain.is_none() && node.space().free_bytes > 900 * MIB);
+}
+
+#[test]
+fn growing_job_is_stopped_and_not_the_largest() {
+    for mib_per_tick in [1, 20, 300] {
+        let mut node = SimulatedNode::new();
+        node.write(1, 700);
+        node.run(200);
+        while node.stopped.is_empty() {
+            node.write(2, mib_per_tick);
+            node.run(100);
+            assert_eq!(node.drain, None);
+        }
+        node.run(10_000);
+        assert_eq!((node.stopped, node.drain), (vec![JobId(2)], None));
+    }
+}
+
+#[test]
+fn foreign_files_drain_the_node_and_cost_neither_a_job_nor_small_logs() {
+    let mut node = SimulatedNode::new();
+    node.keep(
+        task(1),
+        FileFacts {
+            bytes: 4_096,
+            ..with_results(0)
+        },
+    );
+    node.write(2, 100);
+    node.run(1_000);
+    node.write(2, 20);
+    node.foreign_bytes = 830 * MIB;
+    node.run(6_000);
+    assert!(node.drain.as_ref().unwrap().contains("has 49 MiB left"));
+    assert!(node.stopped.is_empty() && node.deleted.is_empty());
+
+    node.restart_agent();
+    assert!(node.drain.is_some());
+    node.foreign_bytes = 770 * MIB;
+    node.run(1_000);
+    assert!(node.drain.is_some(), "recovery needs a quarter more");
+    node.foreign_bytes = 750 * MIB;
+    node.run(100);
+    assert_eq!(node.drain, None);
+}
+
+#[test]
+fn job_may_use_most_of_the_reserve_on_an_older_cluster_or_without_a_leader() {
+    for leader in [Leader::Current, Leader::Away] {
+        let mut node = SimulatedNode::new();
+        node.retention.set_strict(leader == Leader::Away);
+        node.leader = leader;
+        node.keep(task(1), sized(0));
+        let mut free_mib = DISK_MIB;
+        while node.stopped.is_empty() {
+            node.write(2, 1);
+            free_mib = node.space().free_bytes / MIB;
+            node.run(200);
+        }
+        assert!((15..25).contains(&free_mib), "{free_mib}");
+    }
+}
+
+#[test]
+fn shared_directory_is_blamed_on_the_job_that_has_written() {
+    let mut node = SimulatedNode::new();
+    node.run(100);
+    node.foreign_bytes = 950 * MIB;
+    let writes = |job, written_bytes| JobWrites {
+        job: JobId(job),
+        outside_bytes: 950 * MIB,
+        written_bytes,
+        ..JobWrites::default()
+    };
+    let space = node.space();
+    let step = node.retention.on_survey(
+        node.now_ms,
+        &space,
+        vec![writes(1, 950 * MIB), writes(2, MIB)],
+    );
+    assert!(
+        matches!(step, Some(RetentionStep::StopJob { job: JobId(1), .. })),
+        "{step:?}"
+    );
+}
+
+#[test]
+fn download_takes_only_what_it_needs_and_nothing_if_that_is_not_enough() {
+    for (free_mib, is_optional, lost) in [
+        (750, false, 1),
+        (850, true, 0),
+        (850, false, 2),
+        (1_001, false, 0),
+    ] {
+        let mut node = SimulatedNode::new();
+        node.keep(set(1, Checkpoints), sized(100));
+        node.keep(task(2), with_results(200));
+        let demand = SpaceDemand {
+            free_bytes: free_mib * MIB,
+            is_optional,
+        };
+        while let Some(step) = node
+            .retention
+            .next_step_for(node.now_ms, &node.space(), demand)
+        {
+            node.execute(step);
+        }
+        assert_eq!(node.deleted.len(), lost, "{demand:?}");
+    }
+}
+
+#[test]
+fn full_cache_loses_its_least_recently_used_item() {
+    let mut node = SimulatedNode::new();
+    let item = |name: &str| set(0, Cached(CacheKind::Download, name.into()));
+    for name in ["a", "b", "a"] {
+        node.keep(item(name), sized(1));
+    }
+    let eviction = RetentionStep::Delete(item("b"), DeletionCause::NoSpace);
+    assert_eq!(node.retention.next_cache_eviction(), Some(eviction));
+}
+
+#[test]
+fn leader_is_asked_once_about_a_job_however_many_are_kept() {
+    let mut node = SimulatedNode::new();
+    for job in 1..=1_000 {
+        node.write(job, 0);
+        node.end(JobId(job));
+        node.run(100);
+    }
+    node.pass(DAY_MS);
+    assert_eq!(node.asked_jobs, 1_000);
+}
+
+#[test]
+fn thresholds_follow_the_size_of_the_disk() {
+    const GIB: u64 = 1 << 30;
+    let disk = |total_bytes, free_bytes| DiskSpace {
+        total_bytes,
+        free_bytes,
+        ..DiskSpace::default()
+    };
+    for (space, reserve, fits) in [
+        (disk(100 * GIB, GIB), None, true),
+        (disk(100 * GIB, GIB - 1), None, false),
+        (disk(GIB, GIB / 8), None, true),
+        (disk(GIB, GIB / 12), None, false),
+        (disk(100 * GIB, 2 * GIB), Some(5 * GIB), false),
+        (disk(100 * GIB, 0), Some(0), true),
+    ] {
+        assert_eq!(
+            space.check(reserve, false).is_ok(),
+            fits,
+            "{space:?} {reserve:?}"
+        );
+    }
+    let few_inodes = DiskSpace {
+        total_inodes: 1 << 20,
+        free_inodes: 999,
+        ..disk(100 * GIB, 50 * GIB)
+    };
+    assert_eq!(
+        few_inodes.check(None, false).unwrap_err(),
+        "has room for only 999 more files on its disk"
+    );
+
+    for (total, configured, is_strict, cap) in [
+        (100 * GIB, None, true, GIB),
+        (GIB, None, true, GIB / 16),
+        (100 * GIB, None, false, 25 * GIB),
+        (100 * GIB, Some(0), true, 25 * GIB),
+        (100 * GIB, Some(MIB), false, MIB),
+        (GIB, Some(GIB), true, GIB / 4),
+    ] {
+        assert_eq!(disk(total, 0).log_cap(configured, is_strict), cap);
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Event {
+    Write(u64, u64),
+    End(u64),
+    Need(u64, bool),
+    Foreign(u64),
+    SetLeader(Leader),
+    RestartAgent,
+    Wait(u64),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let job = || 1..12_u64;
+    let leaders = vec![Leader::Current, Leader::Current, Leader::Old, Leader::Away];
+    prop_oneof![
+        4 => (job(), 0..150_u64).prop_map(|(job, mib)| Event::Write(job, mib)),
+        4 => job().prop_map(Event::End),
+        3 => (job(), any::<bool>()).prop_map(|(job, is_needed)| Event::Need(job, is_needed)),
+        1 => (0..DISK_MIB).prop_map(Event::Foreign),
+        1 => prop::sample::select(leaders).prop_map(Event::SetLeader),
+        1 => Just(Event::RestartAgent),
+        2 => (0..5 * DAY_MS).prop_map(Event::Wait),
+    ]
+}
+
+proptest! {
+    /// The simulated node checks each deletion.
+    #[test]
+    fn needed_files_stay_and_all_others_go_in_the_end(events in prop::collection::vec(event(), 0..80)) {
+        let mut node = SimulatedNode::with_limits(7 * DAY_MS, 4);
+        for event in events {
+            // An answer is trusted for a moment, so the cluster changes only after that.
+            node.now_ms += 300;
+            match event {
+                Event::Write(job, mib) => node.write(job, mib),
+                Event::End(job) => node.end(JobId(job)),
+                Event::Need(job, true) => drop(node.needed.insert(JobId(job))),
+                Event::Need(job, false) => drop(node.needed.remove(&JobId(job))),
+                Event::Foreign(mib) => node.foreign_bytes = mib * MIB,
+                Event::SetLeader(leader) => node.leader = leader,
+                Event::RestartAgent => node.restart_agent(),
+                Event::Wait(ms) => node.pass(ms),
+            }
+            node.run(300);
+        }
+        node.leader = Leader::Current;
+        node.foreign_bytes = 0;
+        node.needed.clear();
+        for job in 1..12 {
+            node.end(JobId(job));
+        }
+        node.pass(60_000);
+        node.pass(7 * DAY_MS);
+        prop_assert!(node.files.is_empty() && node.marks.is_empty(), "{:?} {:?}", node.files, node.marks);
+        prop_assert_eq!(node.drain, None);
+    }
+}
