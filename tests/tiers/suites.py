@@ -96,6 +96,7 @@ SUITES = (
             "simulations/train/src/environment.rs",
             "simulations/train/src/import.rs",
             "tests/api/",
+            "tests/checkpoints/",
             "tests/frameworks/",
             "tests/resizing/",
             "tests/stragglers/",

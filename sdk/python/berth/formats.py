@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import glob
+import enum
 import json
 import pickletools
 import re
 import zipfile
-from dataclasses import dataclass, replace
 from pathlib import Path
 
-from .pattern import Found, Pattern, numbers
+from .pattern import Found, numbers
 
-#: For so long a checkpoint must stay the same if its files do not prove that nothing more will come.
-QUIET_SECONDS = 2.0
 #: Longest header of a safetensors file, as its own reader has it.
 MAX_HEADER_BYTES = 100_000_000
 #: Longest file that names a checkpoint.
@@ -22,8 +19,11 @@ MAX_POINTER_BYTES = 4096
 
 #: Megatron writes the number of a checkpoint into this file once all ranks have saved.
 _TRACKER = "latest_checkpointed_iteration.txt"
-_POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", "checkpoint", _TRACKER)
-_TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
+#: Files in which programs note their newest checkpoint.
+POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", "checkpoint", _TRACKER)
+TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
+#: Orbax writes this file first, and the time of the commit into it last.
+ORBAX = "_CHECKPOINT_METADATA"
 #: What Transformers and Accelerate write before their last file.
 _STATE = ("model*.safetensors", "pytorch_model*.bin", "optimizer*", "scheduler*")
 
@@ -32,101 +32,71 @@ class Incomplete(Exception):
     """Says what a checkpoint lacks."""
 
 
-@dataclass(frozen=True)
-class Complete:
-    """Nothing is seen to be missing."""
+class Evidence(enum.IntEnum):
+    """How much a checkpoint's format tells."""
 
-    #: False if half of it would look the same.
-    proven: bool = True
-    quiet_seconds: float = 0.0
-    #: Files outside of it, without which the program would not take it.
-    beside: tuple[Path, ...] = ()
-
-
-def check(found: Found, pattern: Pattern, processes: int = 1, *, has_all_shards: bool = True) -> Complete:
-    """Raises `Incomplete`, or `OSError` if files cannot be read. So many `processes` train together."""
-    if not any(stamp.size for stamp in found.files.values()):
-        raise Incomplete("it is empty")
-    for path in (found.path, *([] if pattern.complete else found.files)):
-        if _TEMPORARY.search(path.name) and path.name != pattern.rest:
-            raise Incomplete(f"{path.name} is a temporary name")
-    if pattern.complete:
-        markers = [Path(path) for path in glob.glob(pattern.marker(found.path))]
-        if not markers:
-            raise Incomplete(f"{pattern.complete} is missing")
-        _check_last(max(markers, key=lambda path: path.stat().st_mtime_ns), list(found.files), found)
-        return _with_pointer(found, Complete(beside=tuple(path for path in markers if path not in found.files)))
-    proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
-    if found.is_file:
-        return _with_pointer(found, Complete() if any(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS))
-    if has_all_shards:
-        check_shards(found, processes, "all ranks have to write into one shared directory, unless checkpoints go to object storage")
-    complete = _check_directory(found, processes)
-    return complete if complete.beside else _with_pointer(found, replace(complete, beside=_best_beside(found)))
-
-
-def _with_pointer(found: Found, complete: Complete) -> Complete:
-    """Adds the file in which a program notes its newest checkpoint. That is written a moment later."""
-    for pointer in (found.path.parent / name for name in _POINTERS):
-        is_known = pointer == found.path or pointer in complete.beside
-        if not is_known and pointer.is_file() and not pointer.is_symlink() and pointer.stat().st_size < MAX_POINTER_BYTES:
-            if _points_at(pointer, found.path):
-                return replace(complete, beside=(*complete.beside, pointer))
-            return replace(complete, quiet_seconds=QUIET_SECONDS)
-    return complete
+    #: Half of it would look the same.
+    NONE = enum.auto()
+    #: A library has finished it, but the program may add files.
+    CLOSED = enum.auto()
+    #: It is a whole save.
+    WHOLE = enum.auto()
 
 
 def pointers_to(path: Path) -> list[Path]:
     """The files beside a checkpoint that name it as the newest."""
-    files = [file for name in _POINTERS if (file := path.parent / name) != path and file.is_file()]
-    return [file for file in files if file.stat().st_size < MAX_POINTER_BYTES and _points_at(file, path)]
+    files = [file for name in POINTERS if (file := path.parent / name) != path and file.is_file()]
+    return [file for file in files if file.stat().st_size < MAX_POINTER_BYTES and names(file.read_text(errors="replace"), path)]
 
 
-def _points_at(pointer: Path, path: Path) -> bool:
-    """By its name, by that without an ending as TensorFlow has it, or by its number."""
-    text = pointer.read_text(errors="replace").strip()
-    if text.isdecimal():
+def names(text: str, path: Path) -> bool:
+    """True if a pointer file has its name, that without an ending as TensorFlow has it, or its number."""
+    if text.strip().isdecimal():
         return [int(text)] == numbers(path)[-1:]
     return any(re.search(rf"{re.escape(name)}(?!\d)", text) for name in (path.name, path.stem))
 
 
-def _best_beside(found: Found) -> tuple[Path, ...]:
+def best_beside(path: Path) -> list[Path]:
     """The earlier checkpoint that Transformers loads at the end of a training."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        state = json.loads((found.path / "trainer_state.json").read_bytes())
-        best = found.path.with_name(Path(state["best_model_checkpoint"]).name)
-        if best != found.path and best.is_dir():
-            return (best,)
-    return ()
+        state = json.loads((path / "trainer_state.json").read_bytes())
+        best = path.with_name(Path(state["best_model_checkpoint"]).name)
+        if best != path and best.is_dir():
+            return [best]
+    return []
 
 
-def _check_directory(found: Found, processes: int) -> Complete:
+def check_directory(found: Found) -> Evidence:
+    """Raises `Incomplete` if it is of a known format, whose last file is missing or stale."""
     top = {file.name for file in found.files if file.parent == found.path}
-    for last, of_each in (("trainer_state.json", "rng_state*.pth"), ("random_states_0.pkl", "random_states_*.pkl")):
+    if ORBAX in top:
+        with contextlib.suppress(ValueError, LookupError, TypeError):
+            if "commit_success.txt" in top or json.loads((found.path / ORBAX).read_bytes())["commit_timestamp_nsecs"]:
+                return Evidence.WHOLE
+        raise Incomplete("Orbax has not committed it")
+    for last in ("trainer_state.json", "random_states_0.pkl"):
         if last in top:
             _check_last(found.path / last, [file for file in found.named(*_STATE) if file.parent == found.path], found)
-            # Other ranks may be late with their random state, or write it to disks of their own. Both load without it.
-            return Complete(quiet_seconds=QUIET_SECONDS if len(found.named(of_each)) < processes else 0.0)
+            return Evidence.WHOLE
     # Shards in a directory further down are only one part of what Transformers or Accelerate are writing.
     if ".metadata" in top and found.named("*.distcp"):
+        if found.path.suffix != ".ckpt":
+            return Evidence.CLOSED
         # Lightning adds a file of its own afterwards.
-        if found.path.suffix == ".ckpt":
-            _check_last(found.path / "meta.pt", found.named("*.distcp"), found)
-        return Complete()
-    if any(name.endswith("_model_states.pt") for name in top):
+        _check_last(found.path / "meta.pt", found.named("*.distcp"), found)
+    elif any(name.endswith("_model_states.pt") for name in top):
         latest = found.path.parent / "latest"
         _check_last(latest, found.named("*_states.pt"), found)
         if latest.read_text(errors="replace").strip() != found.path.name:
             raise Incomplete("latest names another checkpoint")
-        return Complete(beside=(latest,))
-    if found.path.suffix == ".ckpt" and "latest" in top:
+    elif found.path.suffix == ".ckpt" and "latest" in top:
         _check_last(found.path / "latest", found.named("*_states.pt"), found)
-        return Complete()
-    if (tracker := found.path.parent / _TRACKER).is_file():
-        if not _points_at(tracker, found.path):
+    elif (tracker := found.path.parent / _TRACKER).is_file():
+        if not names(tracker.read_text(errors="replace"), found.path):
             raise Incomplete(f"{_TRACKER} names another checkpoint")
-        return Complete(beside=(tracker,))
-    raise Incomplete("no file shows that it is complete; name the file that is written last in checkpoint.complete")
+    else:
+        return Evidence.NONE
+    return Evidence.WHOLE
 
 
 def _check_last(marker: Path, before: list[Path], found: Found) -> None:
@@ -137,15 +107,6 @@ def _check_last(marker: Path, before: list[Path], found: Found) -> None:
     for file in before:
         if found.files[file].modified_ns > written_ns:
             raise Incomplete(f"{file.name} is newer than {marker.name}")
-
-
-def check_files(found: Found) -> bool:
-    """For files whose marker is on another node. Raises `Incomplete`; false if one could be cut off unnoticed."""
-    for file in found.files:
-        if _TEMPORARY.search(file.name):
-            raise Incomplete(f"{file.name} is a temporary name")
-    proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
-    return all(proven)
 
 
 def check_shards(found: Found, processes: int, hint: str) -> None:
@@ -162,8 +123,8 @@ def check_shards(found: Found, processes: int, hint: str) -> None:
         raise Incomplete(f"it has the optimizers of {zero} of {processes} ranks; {hint}")
 
 
-def _check_end(file: Path, size: int) -> bool:
-    """Raises if the file is cut off. False if its format does not tell."""
+def check_file(file: Path, size: int) -> bool:
+    """Raises `Incomplete` if the file is cut off. False if its format does not tell."""
     with file.open("rb") as stream:
         start = stream.read(8)
         try:
@@ -184,7 +145,7 @@ def _check_end(file: Path, size: int) -> bool:
         except (zipfile.BadZipFile, ValueError, LookupError, TypeError, AttributeError):
             whole = False
     if not whole:
-        raise Incomplete(f"{file.name} is cut off")
+        raise Incomplete("is cut off")
     return True
 
 
@@ -195,6 +156,8 @@ def step_of(found: Found, counted: int | None = None, counts_up: bool = True) ->
             return int(json.loads((found.path / "trainer_state.json").read_bytes())["global_step"])
         return _pickled_step(found.path)
     name = found.path.name
+    if re.fullmatch(r"\d{1,15}", name) and found.named(ORBAX):
+        return int(name)
     number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", name)
     # A bare number may be an epoch, as in `model_3.pth`. Accelerate numbers its checkpoints, not their steps.
     if number is None and counts_up and counted is None and "epoch" not in name and not found.named("random_states_0.pkl"):

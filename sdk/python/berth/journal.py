@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from .formats import _POINTERS
+from .formats import POINTERS
 from .pattern import Pattern
 
 #: The task has started, has been asked to stop, has ended.
@@ -39,7 +39,7 @@ def job_key() -> str:
 
 def covers(rest: str, relative: Path) -> bool:
     """True if a path below a pattern's base is a match, a directory above one, a file in one, or a pointer file beside one."""
-    names = relative.parts[:-1] if relative.name in _POINTERS else relative.parts
+    names = relative.parts[:-1] if relative.name in POINTERS else relative.parts
     return bool(relative.parts) and all(fnmatch.fnmatchcase(name, part) for name, part in zip(names, rest.split("/")))
 
 

@@ -191,9 +191,9 @@ class Ownership:
     def observe(self, found: Found) -> None:
         """Records the files that a process of this job has open for writing, in whatever language it is written."""
         job = f"BERTH_JOB_ID={os.environ.get('BERTH_JOB_ID')}".encode()
-        for file, process in open_for_writing(found):
+        for file, process in open_for_writing(found.path, found.files):
             with contextlib.suppress(OSError):
-                if job in (process / "environ").read_bytes().split(b"\0"):
+                if file in found.files and job in (process / "environ").read_bytes().split(b"\0"):
                     self.journal.record(journal.OBSERVED, file, file.stat().st_ctime_ns)
 
     def judge(self, found: Found) -> Verdict:
@@ -266,10 +266,14 @@ class Ownership:
         return self._loaded[directory]
 
 
-def open_for_writing(found: Found) -> Iterator[tuple[Path, Path]]:
-    """Its files that a process of this user on this node may still write to, each with that process's directory in /proc."""
-    files = {os.path.realpath(file): file for file in found.files}
+def open_for_writing(top: Path, known: Iterable[Path]) -> Iterator[tuple[Path, Path]]:
+    """The files below `top` that a process of this user on this node may still write to, each with that process's directory in /proc.
+
+    Those that are `known` are also found behind links.
+    """
+    files = {os.path.realpath(file): file for file in known}
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
         with contextlib.suppress(OSError):
-            if (target := os.readlink(link)) in files and os.lstat(link).st_mode & stat.S_IWUSR:
-                yield files[target], Path(link).parents[1]
+            target = os.readlink(link)
+            if (target in files or target.startswith(f"{top}/")) and os.lstat(link).st_mode & stat.S_IWUSR:
+                yield files.get(target, Path(target)), Path(link).parents[1]

@@ -26,19 +26,41 @@ RESUME_PATH = "BERTH_RESUME_PATH"
 RESUME_STEP = "BERTH_RESUME_STEP"
 #: The socket of a supervisor that takes steps which are counted from the program's start.
 COUNTING_SOCKET = "BERTH_COUNTING_SOCKET"
-#: This file is in the task's directory while a framework saves whose files do not tell when it is done.
+#: With `1`, the job lists and reads the checkpoints of other jobs that its pattern matches.
+READS_OTHERS = "BERTH_CHECKPOINT_READ_OTHERS"
+READ_OTHERS_HINT = f"To read other jobs' checkpoints, leave checkpoint.watch out of this job, or set {READS_OTHERS}=1 in its env"
+#: 1 if the job's owner has chosen the checkpoint, so that later ones have to give way.
+ROLLBACK = "BERTH_CHECKPOINT_ROLLBACK"
+#: Files whose names begin like this are in the task's directory while a framework has a save pending.
 SAVING = "saving"
-#: What that file is called afterwards. It holds the step.
+#: What Accelerate's is called afterwards. It holds the step.
 SAVED_STEP = "saved-step"
+#: This file in the task's directory has the time at which a save that Berth has asked for was over.
+SAVED = "saved"
+#: This file in the task's directory is touched when a program's main thread begins to write a checkpoint.
+WRITING = "writing"
+#: This file is in the task's directory once a program has saved in the background.
+BACKGROUND = "background"
+#: This file in the task's directory has a line for each listing from which checkpoints were hidden.
+HIDDEN = "hidden"
+#: This file in the task's directory tells the agent that the program has opened the checkpoint that was put back.
+OPENED = "checkpoint-opened"
 #: This file in the task's directory tells when the last steps were done.
 STEP_TIMES = "step-times"
 #: In the task's directory if the program saves on request. While it does, the file has the time at which it began.
 ANSWER = "answer"
 
+#: Files that a program finds by itself, beside the model that it is told.
+NO_MODEL = re.compile(r"(?<![a-z])(opt|optim|optimizer|ema|sched|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
 #: Those that tell files of one save, or trainings of one job, from each other are kept.
 _NUMBER = re.compile(
     r"(?P<kept>(?<![a-z])(rank|shard|part|fold|seed|worker|node|gpu|trial|stage|[tpmd]p)[-_=]?\d+|\d+-of-\d+)|\d+", re.IGNORECASE
 )
+
+
+def preference(name: str) -> tuple[bool, bool, bool]:
+    """Least for the one to go on from: of `last.pt`, `best.pt` and `optimizer.pt`, the first."""
+    return bool(NO_MODEL.search(name)), "best" in name.lower(), not re.search("last|latest", name, re.IGNORECASE)
 
 
 def numbers(path: Path) -> list[int]:
@@ -130,6 +152,10 @@ class Pattern:
     def matches(self, path: Path) -> bool:
         """True if a checkpoint at this place would be found."""
         return (path.parent.resolve() / path.name).match(self._whole)
+
+    def allows_one_part(self, name: str) -> bool:
+        """True if the wildcards stand for nothing but numbers in this match, so that no other part of its save is likely to match."""
+        return re.fullmatch(re.sub(r"\\\*|\\\?|\\\[.*?\\\]", r"[\\d_-]*", re.escape(self.rest)), name) is not None
 
     def may_contain(self, name: object) -> bool:
         """False if a path is in no checkpoint. This asks no file system, since programs open and list millions of data files."""

@@ -53,6 +53,12 @@ class Relay:
         self._channel = Channel(agent, {**hello, "shows_stacks": True}, self._on_agent)
         threading.Thread(target=self._accept, daemon=True).start()
 
+    @property
+    def is_asked(self) -> bool:
+        """True while Berth waits for a checkpoint, to stop the job."""
+        message, came = self._standing.get("checkpoint_request", ({}, 0.0))
+        return time.monotonic() < came + int(message.get("deadline_ms", 0)) / 1000
+
     def report(self, saved: Saved) -> None:
         """Reports a checkpoint, which gets the agent's answer."""
         self._report(saved.to_json(), saved)

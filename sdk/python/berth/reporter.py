@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from . import task as tasks
-from .pattern import ANSWER, COUNTING_SOCKET, RESUMED_STEP, STEP_TIMES
+from .pattern import ANSWER, COUNTING_SOCKET, RESUMED_STEP, SAVED, STEP_TIMES
 from .resume import StepTimes, file_time_ns
 
 #: Processes with one of these set to another number than 0 leave reporting to the first of their worker.
@@ -93,6 +93,8 @@ class Reporter:
     def told(self, step: int, loss: object) -> None:
         """A framework says at which step of the whole training it is. The loss is a number, a tensor or none."""
         self._framework = True
+        if self._times is not None:
+            self._times.note(step)
         self._note(step, loss)
 
     def pause(self, seconds: float = tasks.SAVE_SECONDS) -> None:
@@ -126,14 +128,15 @@ class Reporter:
         """The next checkpoint is the one that Berth has asked for."""
         self._tell_supervisor(str(file_time_ns()))
 
-    def _tell_supervisor(self, text: str) -> None:
+    def _tell_supervisor(self, text: str, name: str = ANSWER) -> None:
         if self._task is not None:
             with contextlib.suppress(OSError, KeyError):
-                Path(os.environ["BERTH_TASK_DIR"], ANSWER).write_text(text)
+                Path(os.environ["BERTH_TASK_DIR"], name).write_text(text)
 
     def saved(self) -> bool:
         """The checkpoint that Berth has asked for is written. Waits for the stop, because more steps would be lost; true if it came."""
         if self._task is not None:
+            self._tell_supervisor(str(file_time_ns()), SAVED)
             self._task._saved_elsewhere()
             if self._task.stop_requested:
                 return True

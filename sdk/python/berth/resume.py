@@ -131,7 +131,13 @@ class Resumption:
         #: True once it is settled that nothing of it was read.
         self.is_fresh = False
         self._reads = Reads(files) if step else None
+        self._has_read: bool | None = None
         self._lock = threading.Lock()
+
+    def has_opened(self) -> bool:
+        """True if the program has been seen to open the checkpoint."""
+        with self._lock:
+            return bool(self._has_read if self._reads is None else self._reads.has_read())
 
     @property
     def first_step(self) -> int:
@@ -146,6 +152,7 @@ class Resumption:
                 return False
             # It may have its state from another worker.
             is_beyond = told_step is not None and told_step > self.step
-            self.is_fresh = reads.has_read() is False and not is_beyond
+            self._has_read = reads.has_read()
+            self.is_fresh = self._has_read is False and not is_beyond
             reads.close()
             return self.is_fresh

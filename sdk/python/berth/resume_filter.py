@@ -1,7 +1,7 @@
 """Keeps a Python program that searches for its latest checkpoint from finding another job's.
 
 Until the process has opened a checkpoint of its own, directory listings omit those of other jobs. Nothing changes on disk, where
-those jobs still need them.
+those jobs still need them. The supervisor fails a job whose shortened listing was no such search.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import glob
+import json
 import os
 import re
 import sys
@@ -20,19 +21,20 @@ from typing import Any
 
 from .after import After
 from .ownership import Ownership, Verdict, Writer
-from .pattern import Found, Pattern, numbers
+from .pattern import HIDDEN, READ_OTHERS_HINT, Found, Pattern, numbers
 from .snapshot import Snapshot, say
 
 
 class ResumeFilter:
     """Filters listings, and refuses to open another job's checkpoint in place of the restored one."""
 
-    def __init__(self, pattern: Pattern) -> None:
-        self.is_active = True
+    def __init__(self, pattern: Pattern, *, reads_others: bool = False) -> None:
+        self.is_active, self._reads_others = True, reads_others
         self._pattern = pattern
         self._depth = len(pattern.base.parts) + len(pattern.rest.split("/"))
         self._snapshot = Snapshot.of_attempt(pattern)
         self._reported: set[Path] = set()
+        self._noted: set[tuple[str, str]] = set()
         self._lock = threading.RLock()
 
     @functools.cached_property
@@ -41,34 +43,43 @@ class ResumeFilter:
 
     def install(self) -> None:
         """Transformers and Accelerate search with `os.listdir`, and Lightning through fsspec."""
+        if self._reads_others:
+            return
         listdir = os.listdir
 
         def filtered(path: Any = None) -> Any:
             names, directory = listdir(path), self._locate(path or ".") if self.is_active else None
             if directory is None or not (directory := directory.resolve()).is_relative_to(self._pattern.base):
                 return names
-            return [name for name in names if self._is_visible(directory / os.fsdecode(name))]
+            query = f"{glob.escape(str(directory))}/*"
+            if len(directory.parts) < self._depth - 1:
+                self._note_listing(query, "")
+            return [name for name in names if self._is_visible(directory / os.fsdecode(name), query)]
 
         # Like a built-in function, this does not become a method in a class.
         os.listdir = _Listdir(filtered)
         os.supports_fd.add(os.listdir)
-        for owner, name in ((glob, "iglob"), (Path, "glob"), (Path, "rglob"), (Path, "iterdir")):
-            self._filter_results(owner, name, iter)
+        self._filter_results(glob, "iglob", iter, lambda pathname, root_dir=None, **_: os.path.join(root_dir or "", os.fsdecode(pathname)))
+        self._filter_results(Path, "glob", iter, lambda path, pattern, **_: os.path.join(path, pattern))
+        self._filter_results(Path, "rglob", iter, lambda path, pattern, **_: os.path.join(path, "**", pattern))
+        self._filter_results(Path, "iterdir", iter, lambda path: os.path.join(path, "*"))
         for package in ("lightning.pytorch", "pytorch_lightning"):
             After(f"{package}.callbacks.model_checkpoint", self._hook_lightning).install()
         # A forked process must not inherit a held lock.
         os.register_at_fork(after_in_child=lambda: setattr(self, "_lock", threading.RLock()))
 
     def _hook_lightning(self, module: ModuleType) -> None:
-        self._filter_results(module.ModelCheckpoint, "_find_last_checkpoints", set)
+        self._filter_results(module.ModelCheckpoint, "_find_last_checkpoints", set, lambda *_, **__: "")
 
-    def _filter_results(self, owner: object, name: str, collect: Callable[[Any], object]) -> None:
+    def _filter_results(self, owner: object, name: str, collect: Callable[[Any], object], describe: Callable[..., str]) -> None:
+        """`describe` turns the function's arguments into a pattern; an empty one stands for a search for the own checkpoint."""
         search = getattr(owner, name)
 
         @functools.wraps(search)
         def filtered(*args: Any, **kwargs: Any) -> object:
             paths, root = search(*args, **kwargs), kwargs.get("root_dir")
-            return collect(path for path in paths if self._is_visible(os.path.join(root, path) if root else path))
+            query = describe(*args, **kwargs)
+            return collect(path for path in paths if self._is_visible(os.path.join(root, path) if root else path, query))
 
         setattr(owner, name, filtered)
 
@@ -107,7 +118,14 @@ class ResumeFilter:
         words = (word for text in texts if path.name in text for word in (text, *re.split("[=,]", text)))
         return any(self._checkpoint_of(word) == path for word in words)
 
-    def _is_visible(self, name: Any) -> bool:
+    def _note_listing(self, query: str, hidden: str) -> None:
+        """For the supervisor."""
+        if query and (key := (query, self._pattern.shape(Path(hidden)) if hidden else "")) not in self._noted:
+            self._noted.add(key)
+            with contextlib.suppress(OSError, KeyError), Path(os.environ["BERTH_TASK_DIR"], HIDDEN).open("a") as notes:
+                notes.write(json.dumps([os.getpid(), os.path.realpath(query), hidden]) + "\n")
+
+    def _is_visible(self, name: Any, query: str) -> bool:
         path = self._checkpoint_of(name)
         if path is None:
             return True
@@ -120,9 +138,11 @@ class ResumeFilter:
             is_hidden = verdict.writer == Writer.OTHER or (verdict.is_foreign and bool(restored))
         if not is_hidden or self._is_named(path):
             return True
+        self._note_listing(query, str(path))
         if path not in self._reported:
+            fix = "" if self._reported else f". {READ_OTHERS_HINT}"
             self._reported.add(path)
-            say(f"{path} {verdict}, so it is hidden from the search for a checkpoint to resume from")
+            say(f"{path} {verdict}, so it is hidden from the search for a checkpoint to resume from{fix}")
         return False
 
     def check_read(self, name: Any) -> None:
@@ -133,7 +153,7 @@ class ResumeFilter:
         verdict = self._judge(path)
         if verdict.writer == Writer.OWN:
             self.is_active = False
-        elif verdict.is_foreign and (path in restored or not self._is_named(path)):
+        elif verdict.is_foreign and (path in restored or not (self._reads_others or self._is_named(path))):
             raise RuntimeError(
                 f"berth: {path} {verdict}, so this job does not resume from it. "
                 "Load $BERTH_RESUME_PATH, or give each job its own directory, such as out/$BERTH_JOB_ID"

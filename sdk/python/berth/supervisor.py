@@ -20,32 +20,37 @@ import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
+from . import listings
+from .activity import End, Observer
+from .aside import clear_partial
 from .checkpoint import Saved
 from .journal import is_private
 from .ownership import CONTENDED, Ownership
+from .parts import family
 from .pattern import (
-    ANSWER,
     COMPLETE,
     COUNTING_SOCKET,
     NODE_SHARDS,
+    OPENED,
     ORIGIN,
+    READ_OTHERS_HINT,
     RESUME_PATH,
     RESUME_STEP,
     RESUMED_STEP,
-    SAVED_STEP,
-    SAVING,
-    STEP_TIMES,
+    ROLLBACK,
     WATCH,
     Found,
     Pattern,
     named_step,
 )
+from .recovery import RecoveryNote
 from .registrar import LOOK_SECONDS, Registrar, drop_if_refused, pause_after
 from .relay import Relay
-from .resume import Resumption, steps_until
-from .snapshot import Snapshot, clear_partial, say
+from .restore import NOT_CHOSEN, NOT_COMMON, Restore
+from .resume import Resumption, file_time_ns
+from .snapshot import Snapshot, say
 from .task import ACK_SECONDS, CLOSE_SECONDS
 
 if TYPE_CHECKING:
@@ -61,12 +66,6 @@ BLOCKED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.
 #: Python ignores these, which the command must not inherit.
 IGNORED = (signal.SIGPIPE, signal.SIGXFSZ)
 PR_SET_CHILD_SUBREAPER = 36
-
-
-class _End(NamedTuple):
-    code: int
-    #: The program chose to end, so what it has written is whole.
-    is_well: bool
 
 
 def main(arguments: list[str]) -> int:
@@ -91,14 +90,16 @@ def main(arguments: list[str]) -> int:
 
 
 def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, ownership: Ownership | None) -> int:
+    note = RecoveryNote(ownership.journal.file if ownership and ownership.journal.is_shared else None, snapshot.jobs if snapshot else ())
+    restore = Restore(pattern, snapshot, ownership, note)
     try:
         if ownership and command:
             _check_sharing(pattern, ownership)
         if snapshot:
-            snapshot.ownership = ownership
-            _put_back(snapshot, pattern)
+            _put_back(restore, pattern)
         elif not os.environ.get("BERTH_RESUME_FROM"):
             clear_partial(pattern, ownership)
+            restore.clear_unfinished()
         if snapshot and command and "BERTH_ALLOCATION" in os.environ:
             _put_back_elsewhere()
     except (OSError, subprocess.CalledProcessError) as error:
@@ -120,11 +121,12 @@ def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, owners
         named = named_step(str(snapshot.path.relative_to(pattern.base)), pattern.rest) if is_series else None
         os.environ[RESUME_STEP] = str(trained if named is None else named)
     try:
-        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained, ownership)
-        writer = _join_nodes(pattern, snapshot, ownership, registrar)
+        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), restore.history(), step, trained, ownership)
+        registrar.note = note
+        writer = _join_nodes(pattern, ownership, registrar)
         # A program may choose another of a series. What else matches, such as pretrained weights, is no work of this job.
-        series = {pattern.shape(part) for part in parts}
-        places = [found for found in pattern.find() if pattern.shape(found.path) in series] if snapshot else []
+        series = {family(str(part)) for part in parts}
+        places = [found for found in pattern.find() if family(str(found.path)) in series] if snapshot else []
         resumption = Resumption(step, [file for found in places + copies for file in found.files], trained)
         return _supervise(command, registrar, resumption, writer)
     except OSError as error:
@@ -132,7 +134,7 @@ def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, owners
         return 127 if isinstance(error, FileNotFoundError) else 126
 
 
-def _join_nodes(pattern: Pattern, snapshot: Snapshot | None, ownership: Ownership | None, registrar: Registrar) -> ShardWriter | None:
+def _join_nodes(pattern: Pattern, ownership: Ownership | None, registrar: Registrar) -> ShardWriter | None:
     """Prepares for checkpoints on several nodes' disks. Returns a writer in the first task of each node but that of rank 0."""
     if os.environ.get(NODE_SHARDS) != "1" or os.environ.get("GROUP_WORLD_SIZE", "1") == "1":
         return None
@@ -141,8 +143,8 @@ def _join_nodes(pattern: Pattern, snapshot: Snapshot | None, ownership: Ownershi
     from .shards import ShardWriter
 
     try:
-        # An elastic torchrun may make any task the first, which then must not take restored files for new ones.
-        registrar.gatherer = Gatherer(pattern, ownership, snapshot.counts if snapshot else {})
+        # An elastic torchrun may make any task the first.
+        registrar.gatherer = Gatherer(pattern, ownership)
         if os.environ["RANK"] == "0":
             registrar.gatherer.roster.listen()
         elif os.environ["LOCAL_RANK"] == "0":
@@ -175,10 +177,10 @@ def _take_options(arguments: list[str]) -> list[str]:
     return arguments[end + 1 :]
 
 
-def _put_back(snapshot: Snapshot, pattern: Pattern) -> None:
-    # Ranks that go on from different checkpoints make different numbers of steps, and wait for each other in vain.
+def _put_back(restore: Restore, pattern: Pattern) -> None:
     attempt = f"{os.environ.get('BERTH_JOB_ID')}/{os.environ['BERTH_ATTEMPT']}"
-    snapshot.put_back(attempt, newer_stays=not _is_one_of_several(pattern.base))
+    # Ranks that go on from different checkpoints make different numbers of steps, and wait for each other in vain.
+    restore.put_back(attempt, NOT_CHOSEN if os.environ.get(ROLLBACK) == "1" else NOT_COMMON * _is_one_of_several(pattern.base))
 
 
 def _is_one_of_several(directory: Path) -> bool:
@@ -208,8 +210,10 @@ def _supervise(command: list[str], registrar: Registrar, resumption: Resumption,
         path = Path(private, "s")
         rank, attempt = int(os.environ.get("RANK", "0")), int(os.environ["BERTH_ATTEMPT"])
         relay = Relay(path, os.environ["BERTH_SOCKET"], rank, attempt, resumption)
+        observer = Observer(registrar.pattern, task_dir, relay)
+        registrar.steps_at, registrar.step_at = observer.steps_at, observer.counted_step
         if relay.is_first:
-            registrar.look(time.monotonic())
+            registrar.look(file_time_ns())
         environ = {**os.environ, "BERTH_SOCKET": str(path), COUNTING_SOCKET: str(path)}
         if signal.SIGTERM in signal.sigpending():
             return -signal.SIGTERM
@@ -219,18 +223,22 @@ def _supervise(command: list[str], registrar: Registrar, resumption: Resumption,
         with ThreadPoolExecutor(2) as pool:
             end = pool.submit(_wait, child, relay)
             if writer is not None:
-                pool.submit(_write_shards, writer, relay, end)
+                pool.submit(_write_shards, writer, relay, observer, end)
             try:
-                _register(registrar, relay, end, task_dir)
+                _register(registrar, relay, observer, end)
             except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
                 say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
         relay.close(CLOSE_SECONDS)
-        return end.result().code
+    code = end.result().code
+    if code == 0 and relay.is_first and (hidden := listings.misled_by(task_dir, registrar.own_matches, has_trained=relay.step is not None)):
+        say(f"this job fails, since {hidden} was hidden from a listing that was no search for its own checkpoint. {READ_OTHERS_HINT}")
+        return 1
+    return code
 
 
-def _write_shards(writer: ShardWriter, relay: Relay, end: Future[_End]) -> None:
+def _write_shards(writer: ShardWriter, relay: Relay, observer: Observer, end: Future[End]) -> None:
     try:
-        writer.serve(relay.report, lambda: end.result().is_well if end.done() else None)
+        writer.serve(relay.report, lambda: observer.activity(end.result() if end.done() else None))
     except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
         say(f"checkpoint.watch: no more shards of this node are registered: {error!r}")
 
@@ -253,7 +261,7 @@ def _spawn(command: list[str], environ: dict[str, str]) -> int:
     return _spawn(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]], environ)
 
 
-def _wait(child: int, relay: Relay) -> _End:
+def _wait(child: int, relay: Relay) -> End:
     orphans = []
     while (ended := os.wait())[0] != child:
         if signal.SIGTERM in signal.sigpending():
@@ -265,9 +273,13 @@ def _wait(child: int, relay: Relay) -> _End:
     with contextlib.suppress(ChildProcessError):
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             orphans.append(os.waitstatus_to_exitcode(ended[1]))
+    ended_ns = file_time_ns()
+    if relay.resumption.has_opened():
+        with contextlib.suppress(OSError):
+            Path(os.environ["BERTH_TASK_DIR"], OPENED).touch()
     relay.drain(CLOSE_SECONDS)
     codes = orphans if code == -signal.SIGTERM and orphans else [code]
-    return _End(code, all(one in ENDED_WELL for one in codes))
+    return End(code, all(one in ENDED_WELL for one in codes), ended_ns)
 
 
 def _others_run() -> bool:
@@ -280,11 +292,10 @@ def _others_run() -> bool:
     return False
 
 
-def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: Path) -> None:
+def _register(registrar: Registrar, relay: Relay, observer: Observer, end: Future[End]) -> None:
     """Until the command has ended, and once more. One report is open at a time, so copies do not pile up without masters."""
     ended = threading.Event()
     end.add_done_callback(lambda _: ended.set())
-    registrar.step_at = lambda time_ns: _counted_step(task_dir, relay, time_ns)
     reported: Saved | None = None
     pause, ended_well, is_anew = LOOK_SECONDS[0], None, False
     # With several workers and no step seen here, the training may run on the others alone.
@@ -298,14 +309,15 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
             ended_well, ended_at = end.result().is_well, time.monotonic()
         if not relay.is_first:
             continue
-        now = time.monotonic()
+        began = time.monotonic()
         try:
-            registrar.look(now)
+            activity = observer.activity(end.result() if ended_well is not None else None)
+            registrar.look(activity.now_ns, activity.ending)
         except OSError as error:
             say(f"checkpoint.watch: {error}")
             pause = LOOK_SECONDS[1]
             continue
-        pause = pause_after(now)
+        pause = pause_after(began)
         if is_alone and (registrar.has_new or ended_well and end.result().code == 0):
             relay.settle()
         if relay.resumption.is_fresh and not is_anew:
@@ -314,13 +326,12 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
         if reported is not None and reported.accepted is not None:
             drop_if_refused(reported)
             reported = None
-        if (reported is None or ended_well is not None) and not (task_dir / SAVING).exists():
+        if (reported is None or ended_well is not None) and not observer.is_saving:
             may_retry = gatherer is not None and ended_well is not None and gatherer.may_complete(ended_at, ended_well)
-            step = _saved_step(task_dir, relay.resumption) or relay.step
-            saved = registrar.take(now, step, relay.processes, ended_well, may_retry=may_retry)
-            waits_for_nodes = may_retry and registrar.is_behind
+            saved = registrar.take(activity, observer.saved_step() or relay.step, may_retry=may_retry)
+            waits_for_nodes = may_retry and registrar.has_new
             if saved is not None:
-                saved.trains_on = _trains_on(task_dir, registrar.taken_ns)
+                saved.trains_on = observer.trains_on(registrar.taken_ns)
                 if gatherer is not None and saved.shards > 1:
                     gatherer.report(saved)
                 if saved.accepted is None:
@@ -333,14 +344,6 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
     if reported is not None:
         reported.wait(ACK_SECONDS)
         drop_if_refused(reported)
-
-
-def _trains_on(task_dir: Path, written_ns: int) -> bool:
-    try:
-        answered_ns = (task_dir / ANSWER).read_text()
-    except OSError:
-        return False
-    return not answered_ns.isdecimal() or written_ns < int(answered_ns)
 
 
 def _warn_of_lost_hooks(relay: Relay) -> None:
@@ -362,19 +365,6 @@ def _warn_of_lost_hooks(relay: Relay) -> None:
                         "does not save before a move. Add to the variable instead: PYTHONPATH=$PYTHONPATH:DIRECTORY"
                     )
                     return
-
-
-def _counted_step(task_dir: Path, relay: Relay, time_ns: int) -> int | None:
-    steps = steps_until(task_dir / STEP_TIMES, time_ns) if relay.is_counted else None
-    return None if steps is None else relay.resumption.first_step + steps
-
-
-def _saved_step(task_dir: Path, resumption: Resumption) -> int | None:
-    try:
-        text = (task_dir / SAVED_STEP).read_text()
-        return int(text) + (resumption.first_step if text.startswith("+") else 0)
-    except (OSError, ValueError):
-        return None
 
 
 def _die_of(number: int) -> None:

@@ -1,4 +1,4 @@
-"""Records in the task's journal which checkpoints a Python process writes."""
+"""Records which checkpoints a Python process writes: in the task's journal for other jobs, and in notes for its supervisor."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 from . import journal
 from .after import After
 from .ownership import CONTENDED
-from .pattern import Pattern
+from .pattern import BACKGROUND, READS_OTHERS, SAVING, WRITING, Pattern
 from .resume_filter import ResumeFilter
 
 #: Audit events whose second argument is a new name.
@@ -27,8 +27,8 @@ EVENTS = RENAMES | SPAWNS | {"open", "os.mkdir"}
 class Recorder:
     """Takes audit events, and the calls of libraries that open files in native code."""
 
-    def __init__(self, pattern: Pattern, resume_filter: ResumeFilter | None) -> None:
-        self._pattern, self._filter = pattern, resume_filter
+    def __init__(self, pattern: Pattern, resume_filter: ResumeFilter | None, *, is_private: bool = False) -> None:
+        self._pattern, self._filter, self._is_private = pattern, resume_filter, is_private
         self._has_recorded = False
         self._thread = threading.local()
 
@@ -58,11 +58,14 @@ class Recorder:
             self._thread.is_busy = False
 
     def _record(self, kind: str, name: Any) -> None:
-        with contextlib.suppress(OSError, TypeError, ValueError):
+        with contextlib.suppress(OSError, TypeError, ValueError, KeyError):
             path = self._pattern.locate(name)
             if journal.covers(self._pattern.rest, path.relative_to(self._pattern.base)) and ".berth-writers-" not in str(path):
-                self._journal.record(kind, path)
-                self._has_recorded = True
+                if not self._is_private:
+                    self._journal.record(kind, path)
+                    self._has_recorded = True
+                if kind == journal.WRITE:
+                    _note_write()
                 if self._filter is not None and kind == journal.WRITE and self._pattern.matches(path):
                     self._filter.is_active = False
 
@@ -85,16 +88,54 @@ class Recorder:
         setattr(owner, name, recorded)
 
 
+def _note(name: str) -> Path:
+    return Path(os.environ["BERTH_TASK_DIR"], name)
+
+
+def _note_write() -> None:
+    """Tells the supervisor whether more of the save may come from elsewhere after this thread has gone on."""
+    is_main, frames = threading.current_thread() is threading.main_thread(), sys._current_frames()
+    others = [frames.get(thread.ident or 0) for thread in threading.enumerate() if not thread.daemon and thread is not threading.main_thread()]
+    # A pool's idle thread waits in this function.
+    is_working = any(frame is not None and frame.f_code.co_name != "_worker" for frame in others)
+    # `active_children` would reap those that the program waits for.
+    processes = list(getattr(sys.modules.get("multiprocessing.process"), "_children", ()))
+    if is_main:
+        _note(WRITING).touch()
+    if not is_main or is_working or any(not process.daemon for process in processes):
+        _note(BACKGROUND).touch()
+
+
+def _hook_async_save(module: ModuleType) -> None:
+    """The files of `torch.distributed.checkpoint.async_save` may be begun long after it has returned."""
+    save = module.async_save
+
+    @functools.wraps(save)
+    def announced(*args: object, **kwargs: object) -> object:
+        result = save(*args, **kwargs)
+        future = getattr(result, "upload_completion", result)
+        with contextlib.suppress(OSError, AttributeError):
+            note = _note(f"{SAVING}-{os.getpid()}-{id(future)}")
+            _note(BACKGROUND).touch()
+            note.touch()
+            future.add_done_callback(lambda done: None if done.exception() else note.unlink(missing_ok=True))
+        return result
+
+    vars(module)["async_save"] = announced
+    # A standby has imported the package already.
+    if hasattr(package := sys.modules.get("torch.distributed.checkpoint"), "async_save"):
+        vars(package)["async_save"] = announced
+
+
 def install() -> None:
-    """Does nothing where no other job can write."""
+    """Writers are not recorded where no other job can write."""
     pattern = Pattern.of_job()
-    if journal.is_private(pattern):
-        return
-    resume_filter = None
-    if os.environ.get("BERTH_RESUME_FROM") or os.environ.get("BERTH_ATTEMPT", "1") != "1" or CONTENDED in os.environ:
-        resume_filter = ResumeFilter(pattern)
+    is_private, resume_filter = journal.is_private(pattern), None
+    may_search = os.environ.get("BERTH_RESUME_FROM") or os.environ.get("BERTH_ATTEMPT", "1") != "1" or CONTENDED in os.environ
+    if may_search and not is_private:
+        resume_filter = ResumeFilter(pattern, reads_others=os.environ.get(READS_OTHERS) == "1")
         resume_filter.install()
-    recorder, events = Recorder(pattern, resume_filter), EVENTS
+    recorder, events = Recorder(pattern, resume_filter, is_private=is_private), EVENTS
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
         if event in events:
@@ -106,5 +147,6 @@ def install() -> None:
     sys.addaudithook(audit)
     atexit.register(recorder.lose_track)
     After("torch.serialization", hook_torch).install()
+    After("torch.distributed.checkpoint.state_dict_saver", _hook_async_save).install()
     for name in ("safetensors.torch", "safetensors.numpy"):
         After(name, lambda module: recorder.wrap(module, "serialize_file")).install()

@@ -142,7 +142,7 @@ class NodesTest(unittest.TestCase):
     def registered(self, *nodes: Node) -> dict[str, str]:
         """The next checkpoint, which must consist of one shard from each of these nodes."""
         self.union = Path(tempfile.mkdtemp(dir=self.root))
-        reports = [node.reports.get(timeout=DEADLINE) for node in nodes]
+        reports = [node.reports.get(timeout=2 * DEADLINE) for node in nodes]
         for shard, report in enumerate(reports):
             self.assertEqual((report["step"], report.get("shard", 0), report.get("shards", 1)), (reports[0]["step"], shard, len(nodes)))
             shutil.copytree(report["path"], self.union, dirs_exist_ok=True)
@@ -200,7 +200,7 @@ class NodeShardsTest(NodesTest):
     def test_overwritten_files_of_ranks_are_never_mixed(self) -> None:
         for disks, name, work in (("ab", "rank_{}.pt", "train(3)"), ("cd", "model_{}.pt", "pass")):
             self.union = None
-            self.start("*.pt", disks)
+            self.start(name.format("*"), disks)
             for step, order in enumerate(((0, 1), (0, 1), (1, 0))):
                 for rank in order:
                     self.nodes[rank].run(f"{work}; save({name.format(rank)!r}, {step})")
@@ -213,7 +213,7 @@ class NodeShardsTest(NodesTest):
     def test_files_of_ranks_that_are_gone_are_left_out(self) -> None:
         for disks, step in (("abc", 10), ("cb", 20)):
             files = {f"step{step}_rank{rank}.pt": str(step) for rank in range(len(disks))}
-            for node, name in zip(self.start("*.pt", disks), files):
+            for node, name in zip(self.start("step*_rank*.pt", disks), files):
                 self.assertFalse(list(node.work.glob("step99*")))
                 node.save(name, step)
             self.assertEqual(self.registered(*self.nodes), files)
@@ -285,8 +285,8 @@ class NodeShardsTest(NodesTest):
 
     def test_rank_0_may_be_the_only_writer(self) -> None:
         first, second = self.start("*.pt")
-        first.run("train(1); save('rank0.pt', 1)")
-        second.run("train(2)")
+        first.run("train(1); save('rank0.pt', 1); train(2)")
+        second.run("train(3)")
         self.assertEqual(self.registered(first), {"rank0.pt": "1"})
         second.process.stdin.close()
         self.assertEqual(second.process.wait(DEADLINE), 0)

@@ -84,7 +84,7 @@ class NodeTimingTest(NodesTest):
         self.assertEqual(self.registered(first, second), BOTH)
 
     def test_lagging_rank_is_not_mixed_with_the_next_save(self) -> None:
-        first, second = self.start("*.pt")
+        first, second = self.start("rank_*.pt")
         first.save("rank_0.pt", 0)
         second.run("time.sleep(6); save('rank_1.pt', 0)")
         self.registered(first, second)
@@ -94,9 +94,8 @@ class NodeTimingTest(NodesTest):
         first.save("rank_0.pt", 2)
         second.run("busy.close()")
         self.assert_no_report()
-        for node, name in zip(self.nodes, BOTH):
-            node.save(name, 3)
-        self.assertEqual(self.registered(first, second), dict.fromkeys(BOTH, "3"))
+        second.save("rank_1.pt", 2)
+        self.assertEqual(self.registered(first, second), dict.fromkeys(BOTH, "2"))
 
     def test_unreachable_node_is_left_out_with_a_warning(self) -> None:
         first, _ = self.start_without(1, "last", BERTH_CHECKPOINT_COMPLETE="done")
@@ -115,7 +114,7 @@ class NodeTimingTest(NodesTest):
         self.assertTrue(first.reports.empty())
 
     def test_stopped_rank_0_waits_for_a_node_that_still_saves(self) -> None:
-        first, second = self.start("*.pt")
+        first, second = self.start("rank_*.pt")
         first.save("rank_0.pt", 1)
         os.killpg(first.process.pid, signal.SIGTERM)
         time.sleep(2 * SILENCE_SECONDS)
@@ -123,7 +122,7 @@ class NodeTimingTest(NodesTest):
         self.assertEqual(self.registered(first, second), BOTH)
 
     def test_last_save_of_one_rank_is_not_mixed_with_the_one_before(self) -> None:
-        first, second = self.start("*.pt")
+        first, second = self.start("rank_*.pt")
         for node, name in zip(self.nodes, BOTH):
             node.save(name, 0)
         self.registered(first, second)
@@ -134,8 +133,8 @@ class NodeTimingTest(NodesTest):
 
     def test_only_writer_saves_after_another_node_is_lost(self) -> None:
         first, second = self.start("*.pt")
-        first.run("train(1); save('rank0.pt', 0)")
-        second.run("train(2)")
+        first.run("train(1); save('rank0.pt', 0); train(2)")
+        second.run("train(3)")
         self.registered(first)
         second.kill()
         finish(first, "rank0.pt")

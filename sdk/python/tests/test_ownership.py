@@ -12,9 +12,13 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from berth import auto_requeue, journal, ownership, snapshot
+from berth import aside, auto_requeue, journal, ownership, restore, snapshot
 from berth.pattern import Pattern
+from berth.recovery import RecoveryNote
 from berth.registrar import Registrar
+from berth.resume import file_time_ns
+from berth.saves import Activity
+from berth.writes import Ending
 
 HOOKS = Path(__file__).absolute().parents[1] / "watch"
 #: Evaluates each line of its input.
@@ -55,13 +59,14 @@ class Attempt(contextlib.ExitStack):
         with mock.patch.dict(os.environ, self.env):
             restored = snapshot.Snapshot.of_attempt(self.pattern)
             self.ownership = ownership.Ownership(self.pattern, restored.jobs if restored else ())
+            note = RecoveryNote(self.ownership.journal.file, restored.jobs if restored else ())
         self.enter_context(self.ownership.running())
+        restoring = restore.Restore(self.pattern, restored, self.ownership, note)
         if restored:
-            restored.ownership = self.ownership
-            restored.put_back(f"{job}/{number}")
+            restoring.put_back(f"{job}/{number}")
         self.env.update({ownership.CONTENDED: "1"} if self.ownership.rivals() else {})
-        self.registrar = Registrar(self.pattern, root / f"copies/{job}/{number}", 0, ownership=self.ownership)
-        self.registrar.look(0)
+        self.registrar = Registrar(self.pattern, root / f"copies/{job}/{number}", restoring.history(), ownership=self.ownership)
+        self.registrar.look(file_time_ns())
         command, pipe = [sys.executable, "-Bc", PROGRAM, *arguments], subprocess.PIPE
         self.program = self.enter_context(subprocess.Popen(command, cwd=root, env=self.env, stdin=pipe, stdout=pipe, text=True))
 
@@ -74,9 +79,11 @@ class Attempt(contextlib.ExitStack):
         return answer.strip()
 
     def register(self) -> list[str]:
+        """As if the program had ended."""
+        now_ns = file_time_ns()
         with mock.patch.dict(os.environ, self.env):
-            self.registrar.look(0)
-        saved = self.registrar.take(10)
+            self.registrar.look(now_ns, Ending(now_ns, True))
+        saved = self.registrar.take(Activity(now_ns, ending=Ending(now_ns, True)))
         if saved is None or saved.path is None:
             return []
         self.saved = saved.path
@@ -89,7 +96,8 @@ class OwnershipTest(unittest.TestCase):
         self.addCleanup(self.stack.close)
         self.root = Path(self.stack.enter_context(tempfile.TemporaryDirectory())).resolve()
         self.said: list[str] = []
-        self.stack.enter_context(mock.patch.object(snapshot, "say", self.said.append))
+        for module in (snapshot, restore, aside):
+            self.stack.enter_context(mock.patch.object(module, "say", self.said.append))
 
     def start(self, job: int, watch: str, number: int = 1, resume: Path | None = None, *arguments: str) -> Attempt:
         let_file_times_advance()

@@ -65,7 +65,7 @@ class SupervisorTest(unittest.TestCase):
         for name in names:
             Path(scratch.name, name).write_text("3")
         parts = [Found.at(Path(scratch.name, name)) for name in names]
-        snapshot.take(parts, Path(scratch.name), 3, Path(scratch.name, "saved"), trained)
+        snapshot.take(parts, Path(scratch.name), Path(scratch.name, "saved"), snapshot.Record(3, trained))
         program = f"import os, pathlib, time\nfrom berth.reporter import Reporter\nown = Reporter()\n{program}"
         more = {"BERTH_RESUME_FROM": f"{scratch.name}/saved", "BERTH_CHECKPOINT_WATCH": "*state*", "BERTH_ATTEMPT": "2"}
         process = self.start(sys.executable, "-Bc", program, **more)
@@ -148,7 +148,7 @@ class SupervisorTest(unittest.TestCase):
         with tempfile.TemporaryDirectory() as shared:
             for name in ("pretrained", "last"):
                 Path(shared, name).write_text("3")
-            snapshot.take([Found.at(Path(shared, "last"))], Path(shared), 3, Path(shared, ".saved"))
+            snapshot.take([Found.at(Path(shared, "last"))], Path(shared), Path(shared, ".saved"), snapshot.Record(3, 3))
             more = {"BERTH_RESUME_FROM": f"{shared}/.saved", "BERTH_CHECKPOINT_WATCH": f"{shared}/*", "BERTH_ATTEMPT": "2"}
             process = self.start("cat", f"{shared}/pretrained", **more)
             self.agent.accept()
@@ -216,3 +216,47 @@ class SupervisorTest(unittest.TestCase):
             script.write_text("exit $1\n")
             script.chmod(0o755)
             self.assertEqual(self.start(str(script), "7").wait(DEADLINE), 7)
+
+    def test_the_agent_is_told_whether_a_failed_program_has_opened_its_checkpoint(self) -> None:
+        for line, is_opened in (("open('state').read()", True), ("os.path.exists('state')", False)):
+            self.assertEqual(self.resume(f"{line}\nexit(1)").wait(DEADLINE), 1)
+            self.assertEqual(self.checkpoints.with_name("checkpoint-opened").exists(), is_opened)
+
+    def test_a_first_save_counts_if_a_handler_has_made_it_and_not_if_a_handler_has_ended_it(self) -> None:
+        start = "import signal, sys, time\ndef save(name): open(name, 'w').write('1')\n"
+        for before, handler, is_whole in (("", "save('a.bin'), save('b.bin'), ", True), ("save('a.bin'); time.sleep(0.5)", "", False)):
+            program = f"{start}signal.signal(signal.SIGTERM, lambda *_: ({handler}sys.exit()))\n{before}\nprint(flush=True); time.sleep(60)"
+            process = self.start(sys.executable, "-Bc", program, BERTH_CHECKPOINT_WATCH="*.bin", PYTHONPATH=str(PACKAGE / "watch"))
+            self.agent.accept()
+            process.stdout.readline()
+            os.killpg(process.pid, signal.SIGTERM)
+            if is_whole:
+                report = self.agent.receive("checkpoint")
+                self.assertEqual(len(report["files"]), 3)
+                self.agent.acknowledge(report["step"])
+            self.assertEqual("nothing shows yet" in process.communicate(timeout=DEADLINE)[0], not is_whole)
+
+    def test_a_job_does_not_complete_on_a_listing_from_which_checkpoints_were_hidden(self) -> None:
+        save = "def save(name): os.makedirs(os.path.dirname(name), exist_ok=True); open(name, 'w').write('1')\n"
+        with tempfile.TemporaryDirectory() as shared:
+            more = {"BERTH_CHECKPOINT_WATCH": f"{shared}/out/*/*.bin", "PYTHONPATH": str(PACKAGE / "watch")}
+            start = f"import glob, os, pathlib, time\nos.chdir({shared!r})\n{save}"
+            teacher = self.start(sys.executable, "-Bc", f"{start}save('out/big/net-1.bin'); print(flush=True); time.sleep(600)", BERTH_JOB_ID="1", **more)
+            teacher.stdout.readline()
+            for number, (program, shown, code, setting) in enumerate(
+                (
+                    ("print(len(glob.glob('out/big/*.bin')))", 0, 1, "0"),
+                    ("print(len(glob.glob('out/big/*.bin')))", 1, 0, "1"),
+                    ("print(len(os.listdir('out/big'))); save('out/small/net-1.bin'); save('out/small/net-2.bin')", 0, 1, "0"),
+                    ("print(len(list(pathlib.Path('out/big').glob('*')))); save('out/big/mean.bin')", 0, 1, "0"),
+                    ("print(len(glob.glob('out/*/net-1.bin')) - 1); save('out/own/net-1.bin')", 0, 0, "0"),
+                ),
+                2,
+            ):
+                process = self.start(sys.executable, "-Bc", start + program, BERTH_JOB_ID=str(number), BERTH_CHECKPOINT_READ_OTHERS=setting, **more)
+                self.agent.accept()
+                if "save(" in program:
+                    self.agent.acknowledge(self.agent.receive("checkpoint")["step"])
+                output = process.communicate(timeout=DEADLINE)[0]
+                self.assertIn(f"\n{shown}\n", f"\n{output}", program)
+                self.assertEqual((process.returncode, "this job fails" in output), (code, bool(code)), output)

@@ -7,15 +7,20 @@ import os
 import pickle
 import shutil
 import tempfile
+import time
 import unittest
 import zipfile
 from pathlib import Path
 from unittest import mock
 
-from berth import formats, snapshot
+from berth import aside, restore, snapshot
 from berth.checkpoint import Saved
+from berth.history import History
 from berth.pattern import Pattern, named_step
+from berth.recovery import RecoveryNote
 from berth.registrar import Registrar
+from berth.saves import Activity
+from berth.writes import SECOND, Ending
 
 
 def torch_file(**content: object) -> bytes:
@@ -61,39 +66,74 @@ class NamedSteps(unittest.TestCase):
         self.assertEqual(named_step("net1200_8.pt", "net*_8.pt"), 1200)
 
 
-class WatchedTest(unittest.TestCase):
-    def start(self, watch: str, complete: str = "") -> None:
+class OnDisk(unittest.TestCase):
+    """Real files in virtual time. A registrar looks after each write."""
+
+    def start(self, watch: str, complete: str = "", processes: int = 2) -> None:
         scratch = tempfile.TemporaryDirectory(prefix="odd [name] ")
         self.addCleanup(scratch.cleanup)
         self.root = Path(scratch.name)
         self.out = self.root / "out"
         self.pattern = Pattern(f"out/{watch}", self.root, complete)
-        self.registrar = Registrar(self.pattern, self.root / "berth", 0)
-        self.registrar.look(0)
-        self.clock = 1000
+        self.clock, self.processes, self.attempt = time.time_ns() // SECOND + 10, processes, 1
+        self.known: dict[str, object] = {}
+        os.environ.update(BERTH_TASK_DIR=scratch.name, BERTH_ATTEMPT="1")
+        self.supervise(History())
+
+    def supervise(self, history: History, step: int = 0) -> None:
+        self.registrar = Registrar(self.pattern, self.root / f"berth-{self.attempt}", history, step)
+        self.registrar.note = RecoveryNote(None)
+        self.registrar.look(self.clock * SECOND)
 
     def setUp(self) -> None:
         self.said: list[str] = []
-        patch = mock.patch.object(snapshot, "say", self.said.append)
-        patch.start()
-        self.addCleanup(patch.stop)
+        for patch in (mock.patch.dict(os.environ), *(mock.patch.object(module, "say", self.said.append) for module in (snapshot, restore, aside))):
+            patch.start()
+            self.addCleanup(patch.stop)
 
-    def write(self, files: dict[str, bytes]) -> None:
+    def write(self, files: dict[str, bytes | str], *, is_seen: bool = True) -> None:
+        """Text is the target of a link."""
         for name, content in files.items():
             self.clock += 1
+            if is_seen:
+                self.registrar.look(self.clock * SECOND - SECOND // 4)
             (self.out / name).parent.mkdir(parents=True, exist_ok=True)
-            (self.out / name).write_bytes(content)
-            os.utime(self.out / name, (self.clock, self.clock))
+            if isinstance(content, str):
+                (self.out / name).unlink(missing_ok=True)
+                (self.out / name).symlink_to(content)
+            else:
+                (self.out / name).write_bytes(content)
+            os.utime(self.out / name, (self.clock, self.clock), follow_symlinks=False)
+            if is_seen:
+                self.registrar.look(self.clock * SECOND)
 
-    def take(self, after: float = 100, processes: int = 2, ended_well: bool | None = None) -> Saved | None:
-        self.registrar.look(self.clock)
-        return self.registrar.take(self.clock + after, 99, processes, ended_well)
+    def take(self, after: int = 100, ended_well: bool | None = None) -> Saved | None:
+        self.clock += after
+        ending = None if ended_well is None else Ending(self.clock * SECOND, ended_well)
+        self.registrar.look(self.clock * SECOND, ending)
+        return self.registrar.take(Activity(self.clock * SECOND, self.processes, ending=ending)._replace(**self.known), 99)
 
-    def save(self, files: dict[str, bytes]) -> snapshot.Snapshot:
+    def save(self, files: dict[str, bytes | str], after: int = 100) -> snapshot.Snapshot:
         self.write(files)
-        saved = self.take()
-        assert saved is not None and saved.path is not None, self.said
+        saved = self.take(after)
+        assert saved is not None and saved.path is not None, (self.said, self.registrar.history.lacks)
         return snapshot.Snapshot(saved.path, self.pattern)
+
+    def restart(self, saved: snapshot.Snapshot | None, newer_gives_way: str = "") -> None:
+        self.attempt += 1
+        os.environ["BERTH_ATTEMPT"] = str(self.attempt)
+        restoring = restore.Restore(self.pattern, saved, None, RecoveryNote(None))
+        if saved is None:
+            restoring.clear_unfinished()
+        else:
+            restoring.put_back(str(self.attempt), newer_gives_way)
+        self.supervise(restoring.history(), saved.step if saved else 0)
+
+    def move(self, saved: snapshot.Snapshot) -> None:
+        """Restarts on an empty disk."""
+        shutil.rmtree(self.out)
+        (self.root / "writes.json").unlink()
+        self.restart(saved)
 
     def there(self) -> dict[str, bytes]:
         return {str(file.relative_to(self.out)): file.read_bytes() for file in self.out.rglob("*") if file.is_file()}
@@ -101,43 +141,43 @@ class WatchedTest(unittest.TestCase):
     def aside(self) -> list[bytes]:
         return [file.read_bytes() for file in self.root.glob(".berth-aside/kept-*/**/*") if file.is_file()]
 
+
+class WatchedTest(OnDisk):
     def test_each_format_counts_with_its_last_byte_also_when_written_again_in_place(self) -> None:
         for watch, complete, step, files in FORMATS:
             with self.subTest(watch=watch, complete=complete):
                 self.start(watch, complete)
                 for again in range(2):
                     for name, content in files.items():
-                        self.assertIsNone(self.take(), name)
+                        self.assertIsNone(self.take(10), name)
                         # `.metadata` gets its name when it is whole.
                         if content and not name.endswith(".metadata"):
                             self.write({name: content[:-1]})
-                            self.assertIsNone(self.take(), name)
+                            self.assertIsNone(self.take(10), name)
                         self.write({name: content})
                     saved = self.save({})
                     self.assertEqual(saved.step, step + again)
-                shutil.rmtree(self.out)
-                saved.put_back("2")
+                self.move(saved)
                 self.assertEqual(self.there(), files)
-                formats.check(self.pattern.find()[0], self.pattern)
 
     def test_shards_on_other_disks_are_missed(self) -> None:
         for files in ({**ZERO, "latest": b"global_step7"}, {"step/__0_0.distcp": b"a", "step/.metadata": b"__1_0.distcp"}):
-            self.start("*step*")
+            self.start("*step*", processes=4)
             self.write(files)
-            self.assertIsNone(self.take(processes=4))
+            self.assertIsNone(self.take())
             self.assertIn("one shared directory", self.said.pop())
 
-    def test_an_unknown_directory_is_explained_once(self) -> None:
-        self.start("c-*")
-        self.write({"c-1/weights": b"w"})
-        self.assertEqual((self.take(), self.take()), (None, None))
+    def test_a_directory_that_looks_like_no_checkpoint_is_explained_once(self) -> None:
+        self.start("*")
+        self.write({"samples/text": b"w"})
+        self.assertEqual((self.take(ended_well=True), self.take(ended_well=True)), (None, None))
         self.assertEqual(["checkpoint.complete" in line for line in self.said], [True])
 
     def test_a_plain_file_is_closed_and_quiet_and_of_no_crash(self) -> None:
         self.start("state*")
-        self.write({"state": b"1", "state.tmp": b"2"})
+        self.write({"state.tmp": b"2", "state": b"1"})
         self.assertIsNone(self.take(after=1))
-        self.assertIsNone(self.take(ended_well=False))
+        self.assertIsNone(self.take(after=0, ended_well=False))
         with (self.out / "state").open("ab"):
             self.assertIsNone(self.take())
         with (self.out / "state").open("rb"):
@@ -148,28 +188,26 @@ class WatchedTest(unittest.TestCase):
     def test_a_change_during_the_copy_leaves_nothing(self) -> None:
         self.start("c.pt")
         self.write({"c.pt": ZIP})
-        self.registrar.look(0)
-        self.write({"c.pt": ZIP})
-        self.assertIsNone(self.registrar.take(0))
-        self.assertEqual(list((self.root / "berth").iterdir()), [])
+        with mock.patch.object(shutil, "copy", lambda *_: self.write({"c.pt": ZIP}, is_seen=False)):
+            self.assertIsNone(self.take())
+        self.assertEqual(list((self.root / "berth-1").iterdir()), [])
 
     def test_neither_an_older_one_nor_one_of_an_earlier_run_is_taken(self) -> None:
         self.start("c-*")
         self.assertEqual(self.save({"c-9.pt": ZIP, "c-10.pt": ZIP}).step, 10)
         self.assertIsNone(self.take())
-        self.registrar = Registrar(self.pattern, self.root / "berth", 0)
+        self.supervise(History())
         self.assertIsNone(self.take())
 
     def test_what_is_in_the_way_stays_if_newer_and_is_kept_otherwise(self) -> None:
         other = torch_file(step=9)
-        for seconds, content, there, aside in ((9, other, other, []), (-9, other, ZIP, [other]), (9, other[:40], ZIP, [other[:40]])):
+        for seconds, content, there, kept in ((9, other, other, []), (-900, other, ZIP, [other]), (9, other[:40], ZIP, [other[:40]])):
             self.start("c.pt")
             saved = self.save({"c.pt": ZIP})
-            saved.put_back("2")
             self.clock += seconds
-            self.write({"c.pt": content})
-            saved.put_back("3")
-            self.assertEqual((self.there(), self.aside()), ({"c.pt": there}, aside))
+            self.write({"c.pt": content}, is_seen=False)
+            self.restart(saved)
+            self.assertEqual((self.there(), self.aside()), ({"c.pt": there}, kept))
 
     def test_a_newer_one_gives_way_if_other_nodes_do_not_have_it(self) -> None:
         other = torch_file(step=9)
@@ -177,25 +215,25 @@ class WatchedTest(unittest.TestCase):
             self.start("c-*.pt")
             saved = self.save({"c-1.pt": ZIP})
             self.write({name: other})
-            saved.put_back("2", newer_stays=False)
+            self.restart(saved, restore.NOT_COMMON)
             self.assertEqual((self.there(), self.aside()), ({"c-1.pt": ZIP}, [other]))
 
     def test_a_half_written_successor_is_set_aside_once_in_an_attempt(self) -> None:
         self.start("*", "done")
         saved = self.save({"c-9/w": b"9", "c-9/done": b""})
         self.write({"c-10/w": b"10", "c-10/done": b"", "c-11/w": b"11", "logs-12/log": b"text"})
-        saved.put_back("2")
+        self.restart(saved)
         self.write({"c-12/w": b"being written"})
-        saved.put_back("2")
+        restore.Restore(self.pattern, saved, None, RecoveryNote(None)).put_back("2")
         self.assertEqual(sorted(os.listdir(self.out)), ["c-10", "c-12", "c-9", "logs-12"])
         self.assertEqual(self.aside(), [b"11"])
 
     def test_a_newer_latest_of_deepspeed_stays(self) -> None:
         self.start("global_step*")
         saved = self.save({**ZERO, "latest": b"global_step7"})
-        self.write({"global_step8/mp_rank_00_model_states.pt": ZIP, "latest": b"global_step8"})
+        self.write({**{name.replace("7", "8"): ZIP for name in ZERO}, "latest": b"global_step8"}, is_seen=False)
         before = self.there()
-        saved.put_back("2")
+        self.restart(saved)
         self.assertEqual((self.there(), self.aside()), (before, []))
 
     def test_a_newer_file_that_may_be_half_of_one_gives_way(self) -> None:
@@ -203,7 +241,7 @@ class WatchedTest(unittest.TestCase):
             self.start("s-*.bin")
             saved = self.save({"s-1.bin": b"whole"})
             self.write({name: b"wh"})
-            saved.put_back("2")
+            self.restart(saved)
             self.assertEqual((self.there(), self.aside()), ({"s-1.bin": b"whole"}, [b"wh"]))
 
     def test_a_directory_comes_back_with_its_empty_ones_and_its_links(self) -> None:
@@ -213,20 +251,18 @@ class WatchedTest(unittest.TestCase):
         (self.root / "base").mkdir()
         (self.out / "c-1/base").symlink_to("../../base")
         saved = self.save({"c-1/w": b"w", "c-1/done": b""})
-        shutil.rmtree(self.out)
-        saved.put_back("2")
+        self.move(saved)
         self.assertEqual(sorted(os.listdir(self.out / "c-1")), ["assets", "base", "done", "w"])
         self.assertEqual((os.readlink(self.out / "c-1/base"), (self.out / "c-1").stat().st_mode & 0o777), ("../../base", 0o700))
 
     def test_numbered_files_of_one_save_are_kept_together(self) -> None:
         self.start("*.pt")
-        self.registrar.step_at = lambda time_ns: 4 if time_ns < 1004e9 else 8
+        self.registrar.steps_at = lambda time_ns, start=self.clock: 4 if time_ns < (start + 9) * SECOND else 8
         for content in (ZIP, torch_file(more=1)):
             files = {f"agent_{number}.pt": content for number in range(3)}
             saved = self.save(files)
             self.assertEqual(sorted(part.name for part in saved.parts), list(files))
-        shutil.rmtree(self.out)
-        saved.put_back("2", newer_stays=False)
+        self.move(saved)
         self.assertEqual(self.there(), files)
 
     def test_numbered_files_that_are_written_again_are_kept_together(self) -> None:
@@ -237,7 +273,7 @@ class WatchedTest(unittest.TestCase):
 
     def test_of_epochs_only_the_newest_is_kept(self) -> None:
         self.start("*.pt")
-        self.registrar.step_at = lambda time_ns: time_ns // 10**9
+        self.registrar.steps_at = lambda time_ns: time_ns // SECOND
         self.assertEqual(len(self.save({f"epoch_{number}.pt": ZIP for number in range(3)}).parts), 1)
 
     def test_the_pointers_of_megatron_and_tensorflow_come_along(self) -> None:
@@ -247,15 +283,13 @@ class WatchedTest(unittest.TestCase):
         ]:
             self.start(watch)
             saved = self.save(files)
-            shutil.rmtree(self.out)
-            saved.put_back("2")
+            self.move(saved)
             self.assertEqual(self.there(), files)
 
     def test_the_newest_is_the_newest_by_all_its_times_once_it_is_put_back(self) -> None:
         self.start("c-*")
         self.save({"c-2/trainer_state.json": b'{"global_step":2}'})
         saved = self.save({"c-4/trainer_state.json": b'{"global_step":4,"best_model_checkpoint":"out/c-2"}'})
-        shutil.rmtree(self.out)
-        saved.put_back("2")
+        self.move(saved)
         for time_of in (os.path.getmtime, os.path.getctime):
             self.assertLess(time_of(self.out / "c-2"), time_of(self.out / "c-4"))

@@ -2,6 +2,7 @@
 
 mod api_clients;
 mod detection;
+mod evicted_saves;
 mod grpc;
 mod gymnasium;
 mod launchers;

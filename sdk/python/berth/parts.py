@@ -1,0 +1,174 @@
+"""Which part of a save a file is. `model-100.pt` and `model-200.pt` are one part, and `rank0.pt` and `rank1.pt` are two.
+
+A number in a name either counts saves or tells parts apart. Words such as `step` and `rank` say which, and otherwise the writes do.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from .writes import SECOND, Write
+
+#: Most parts that only a bare number tells apart, unless the job has more processes.
+MAX_INDEXES = 16
+#: Where no steps are counted, numbered files that follow each other within this time are parts of one save.
+ONE_SAVE_NS = 900_000_000
+#: The same for files that may be those of ranks.
+RANK_SKEW_NS = 15 * SECOND
+
+_TOKEN = re.compile(
+    r"(?P<random>(?<![a-z\d])(?=[a-f]*\d)(?=\d*[a-f])[a-f\d]{8,}(?![a-z\d])|(?<=[=_-])\d+\.\d+(e-\d+)?(?![\d.]*$))"
+    r"|(?P<run>(?<![a-z])(fold|seed|trial|stage)[-_=]?\d+)"
+    r"|(?P<rank>(?<![a-z])(rank|shard|part|worker|node|gpu|proc|process|[tpmd]p)[-_=]?)?"
+    r"(?P<counter>(step|epoch|iter|iteration|batch|update)s?[-_=]?)?(?P<number>\d+)(?P<of>-of-\d+|_\d+\.distcp)?",
+    re.IGNORECASE,
+)
+
+
+class _Name(NamedTuple):
+    #: The name without its numbers.
+    family: str
+    numbers: tuple[int, ...]
+    #: Positions in `numbers` that a word shows to be ranks, and those that it leaves open.
+    ranks: frozenset[int]
+    bare: frozenset[int]
+
+
+class Part(NamedTuple):
+    """What the files that replace each other from save to save have in common."""
+
+    #: What the parts of all ranks have in common.
+    family: str
+    indexes: tuple[int, ...]
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _parse(name: str) -> _Name:
+    numbers: list[int] = []
+    ranks, bare = set(), set()
+
+    def replace(token: re.Match[str]) -> str:
+        if not token["number"]:
+            return token["run"] or "?"
+        if token["rank"] or token["of"]:
+            ranks.add(len(numbers))
+        elif not token["counter"]:
+            bare.add(len(numbers))
+        numbers.append(int(token["number"]))
+        return f"{token['rank'] or ''}{token['counter'] or ''}#{token['of'] or ''}"
+
+    return _Name(_TOKEN.sub(replace, name), tuple(numbers), frozenset(ranks), frozenset(bare))
+
+
+def family(name: str) -> str:
+    """The name without its numbers."""
+    return _parse(name).family
+
+
+def may_be_of_rank(name: str) -> bool:
+    """True if other ranks may write a file like it. A bare number counts only if it is 0, as in `rng_state_0.pth`."""
+    parsed, last = _parse(name), len(_parse(name).numbers) - 1
+    is_in_file_name = "#" in parsed.family.rpartition("/")[2]
+    return bool(parsed.ranks) or is_in_file_name and last in parsed.bare and parsed.numbers[last] == 0
+
+
+class Naming:
+    """The parts of a job's writes. `learned` has the positions of bare numbers that tell parts apart, by family."""
+
+    def __init__(self, writes: Sequence[Write], learned: dict[str, list[int]], processes: int) -> None:
+        matches: dict[str, list[Write]] = defaultdict(list)
+        inner: dict[str, list[Write]] = defaultdict(list)
+        for write in writes:
+            if write.name != write.seen.match:
+                inner[family(write.name)].append(write)
+            if not write.seen.is_beside:
+                matches[family(write.seen.match)].append(write)
+        self.indexes = {key: _match_indexes(group, set(learned.get(key, ())), processes) for key, group in matches.items()}
+        self._inner = {key: _inner_indexes(group) for key, group in inner.items()}
+
+    def of_match(self, match: str) -> Part:
+        """The part that a whole file or directory is."""
+        name = _parse(match)
+        indexes = name.ranks | self.indexes.get(name.family, set())
+        return Part(name.family, tuple(number for position, number in enumerate(name.numbers) if position in indexes))
+
+    def of_write(self, write: Write) -> Part:
+        """The part that a file is."""
+        name, outer = _parse(write.name), self.of_match(write.seen.match)
+        if write.name == write.seen.match:
+            return outer
+        if write.seen.is_beside:
+            return Part(name.family, outer.indexes if name.numbers else ())
+        return Part(name.family, (*outer.indexes, *(name.numbers[position] for position in self._inner[name.family])))
+
+    def label(self, write: Write) -> tuple[int, ...]:
+        """The numbers that count saves."""
+        name = _parse(write.seen.match)
+        indexes = name.ranks | self.indexes.get(name.family, set())
+        return tuple(number for position, number in enumerate(name.numbers) if position not in indexes)
+
+
+def _inner_indexes(writes: list[Write]) -> list[int]:
+    """Inside a directory, a number tells parts apart if the directory has several such files."""
+    values: dict[tuple[str, int], set[int]] = defaultdict(set)
+    ranks: set[int] = set()
+    for write in writes:
+        name = _parse(write.name)
+        for position in range(len(_parse(write.seen.match).numbers), len(name.numbers)):
+            if position in name.ranks:
+                ranks.add(position)
+            elif position in name.bare:
+                values[write.seen.match, position].add(name.numbers[position])
+    return sorted(ranks | {position for (_, position), numbers in values.items() if len(numbers) > 1})
+
+
+def _match_indexes(writes: list[Write], learned: set[int], processes: int) -> set[int]:
+    """The positions of the bare numbers that tell parts apart."""
+    indexes = set()
+    for position in _parse(writes[0].seen.match).bare:
+        values = [_parse(write.seen.match).numbers[position] for write in writes]
+        if 1 < len(set(values)) <= max(MAX_INDEXES, processes):
+            # A program that resumes from an earlier checkpoint writes the same numbers again.
+            own = [(value, write) for value, write in zip(values, writes) if not write.age]
+            is_in_last_name = position >= len(_parse(writes[0].seen.match.rpartition("/")[0]).numbers)
+            if position in learned or _recurs(own) or is_in_last_name and _is_one_save(own, processes):
+                indexes.add(position)
+    return indexes
+
+
+def _recurs(writes: list[tuple[int, Write]]) -> bool:
+    """True if a number has come back, in the same name, or as one of 0, 1, 2… under another."""
+    values = {value for value, _ in writes}
+    is_range = min(values, default=0) <= 1 and max(values, default=0) - min(values, default=0) < len(values)
+    last: dict[tuple[str, int], tuple[str, int]] = {}
+    turn, before = 0, None
+    for value, write in writes:
+        turn, before = turn + (value != before), value
+        key = (family(write.name), value)
+        name, then = last.get(key, (write.name, turn))
+        # The files of two directories that are written at once alternate, too.
+        is_other = name != write.name and write.name == write.seen.match and is_range
+        if then < turn and (name == write.name or is_other):
+            return True
+        last[key] = (write.name, turn)
+    return False
+
+
+def _is_one_save(writes: list[tuple[int, Write]], processes: int) -> bool:
+    """True if the numbers run from 0 or 1 on, and were written together."""
+    first: dict[int, Write] = {}
+    for value, write in writes:
+        first.setdefault(value, write)
+    if len(first) < 2:
+        return False
+    group = list(first.values())
+    gaps = [later.began_ns - earlier.ended_ns for earlier, later in zip(group, group[1:])]
+    steps = {write.steps for write in group}
+    if 1 < processes and max(first) < processes and max(gaps) < RANK_SKEW_NS and (0 in first or len({w.node for w in group}) > 1):
+        return True
+    is_range = min(first) <= 1 and max(first) - min(first) < len(first)
+    return is_range and (max(gaps) < ONE_SAVE_NS if None in steps else len(steps) == 1)

@@ -1,0 +1,156 @@
+"""Saves of several parts on a real disk, in virtual time: what is registered, and what a restart finds."""
+
+from __future__ import annotations
+
+import json
+import os
+
+from berth import restore
+from berth.writes import SECOND
+from test_watched import ZIP, OnDisk, torch_file
+
+
+def at(step, *names):
+    return {name.format(step): torch_file(saved_at=step) for name in names}
+
+
+class SavePartsTest(OnDisk):
+    def start(self, watch, complete="", processes=1):
+        super().start(watch, complete, processes)
+
+    def test_a_save_counts_with_its_last_part_however_long_that_takes(self):
+        for names in (("net.pt", "optim.pt"), ("net-{}.pt", "optim-{}.pt"), ("at-{}/net.pt", "at-{}/optim.pt")):
+            self.start("*")
+            self.save(at(10, *names))
+            self.write(at(20, names[0]))
+            self.assertIsNone(self.take(500))
+            saved = self.save(at(20, names[1]), after=1) if "{" in names[0] else self.save(at(20, names[1]))
+            self.move(saved)
+            self.assertEqual(self.there(), at(20, *names))
+
+    def test_a_later_attempt_knows_the_parts_from_its_checkpoint(self):
+        self.start("*.pt")
+        self.move(self.save(at(10, "actor.pt", "critic.pt")))
+        self.write(at(20, "actor.pt"))
+        self.assertIsNone(self.take(10))
+        self.assertEqual(len(self.save(at(20, "critic.pt"), after=0).parts), 2)
+
+    def test_the_first_save_waits_unless_the_pattern_allows_one_part(self):
+        for watch, known, seconds in (("*.pt", {}, 15), ("net-*.pt", {}, 2), ("net-*.pt", {"is_asked": True}, 15)):
+            self.start(watch)
+            self.known = known
+            self.write(at(10, "net-{}.pt"))
+            self.assertIsNone(self.take(seconds - 1))
+            self.assertIsNotNone(self.take(1))
+
+    def test_a_restart_on_the_same_disk_finds_no_half_of_a_save(self):
+        for names in (("net.pt", "optim.pt"), ("net-{}.pt", "optim-{}.pt")):
+            for is_seen in (True, False):
+                self.start("*.pt")
+                saved = self.save(at(10, *names))
+                self.write(at(20, names[0]), is_seen=is_seen)
+                self.restart(saved)
+                self.assertEqual((self.there(), self.aside()), (at(10, *names), list(at(20, names[0]).values())))
+
+    def test_a_newer_save_that_is_whole_stays(self):
+        for names in (("net.pt", "optim.pt"), ("net-{}.pt", "optim-{}.pt")):
+            self.start("*.pt")
+            saved = self.save(at(10, *names))
+            self.save(at(20, *names))
+            before = self.there()
+            self.restart(saved)
+            self.assertEqual((self.there(), self.aside()), (before, []))
+
+    def test_half_of_a_first_save_is_set_aside_and_a_whole_one_is_not(self):
+        for watch, is_kept in (("*", False), ("net-*.pt", True)):
+            self.start(watch)
+            self.write({"train.log": b"loss", **at(10, "net-{}.pt")})
+            self.take(0, ended_well=False)
+            self.restart(None)
+            self.assertEqual(sorted(self.there()), ["net-10.pt"] * is_kept + ["train.log"])
+
+    def test_a_part_that_is_not_in_every_save_delays_at_most_two(self):
+        self.start("*.pt")
+        self.save(at(10, "last.pt", "samples.pt", "best.pt"))
+        for step, seconds in ((20, 60), (30, 60), (40, 0)):
+            self.write(at(step, "last.pt"))
+            self.assertIsNone(self.take(seconds - 1) if seconds else None)
+            self.assertEqual(len(self.save({}, after=min(seconds, 1)).parts), 3)
+
+    def test_the_best_checkpoint_is_not_awaited(self):
+        self.start("*.pt")
+        self.save(at(10, "last.pt", "best.pt"))
+        self.assertEqual(len(self.save(at(20, "last.pt"), after=0).parts), 2)
+
+    def test_a_file_that_follows_the_metadata_belongs_to_the_save(self):
+        self.start("step-*")
+        for step in (10, 20):
+            self.write({f"step-{step}/__0_0.distcp": b"w", f"step-{step}/.metadata": b"__0_0.distcp"})
+            self.assertIsNone(self.take(10))
+            saved = self.save(at(step, "step-{}/loader.pt"), after=15 if step == 10 else 0)
+            self.assertEqual((saved.step, len(saved.times)), (step, 3))
+
+    def test_a_marker_does_not_end_a_save_that_goes_on_in_the_background(self):
+        self.start("step-*", "done")
+        self.known = {"is_asynchronous": True}
+        for step in (10, 20):
+            self.write({**at(step, "step-{}/loader.pt"), f"step-{step}/done": b""})
+            self.assertIsNone(self.take(10))
+            self.assertEqual(len(self.save(at(step, "step-{}/weights.pt"), after=15 if step == 10 else 0).times), 3)
+
+    def test_a_checkpoint_that_grows_is_registered_again(self):
+        self.start("step-*")
+        self.assertEqual(len(self.save(at(10, "step-{}/net.pt")).times), 1)
+        self.assertEqual(len(self.save(at(10, "step-{}/optim.pt")).times), 2)
+        self.clock += 1000
+        self.write(at(20, "step-{}/net.pt"))
+        self.assertIsNone(self.take(200))
+
+    def test_files_of_many_ranks_are_all_kept(self):
+        for name in ("net_{{}}_rank{}.pt", "net_{{}}_{}.pt", "rank_{}/net-{{}}.pt"):
+            self.start("*/*.pt" if "/" in name else "*.pt", processes=24)
+            names = [name.format(rank) for rank in range(24)]
+            self.save(at(100, *names))
+            self.write(at(200, *names[:-1]))
+            self.assertIsNone(self.take(10))
+            self.move(self.save(at(200, names[-1]), after=0))
+            self.assertEqual(self.there(), at(200, *names))
+
+    def test_links_into_a_checkpoint_come_back_with_it(self):
+        for watch, file, link, to in (
+            ("net-*.pt", "net-{}.pt", "newest", "net-{}.pt"),
+            ("*.ckpt", "step={}.ckpt", "last.ckpt", "step={}.ckpt"),
+            ("runs/at-*", "runs/at-{}/net.pt", "current", "runs/at-{}"),
+            ("at-*", "at-{}/net.pt", "net.pt", "OUT/at-{}/net.pt"),
+        ):
+            self.start(watch)
+            to = to.replace("OUT", str(self.out))
+            self.save({**at(10, file), link: to.format(10)})
+            self.write(at(20, file))
+            self.assertIsNone(self.take(10))
+            saved = self.save({link: to.format(20)}, after=0)
+            self.assertEqual((saved.step, len(saved.times)), (20, 1))
+            self.write({**at(30, file), link: to.format(30)})
+            self.restart(saved, restore.NOT_CHOSEN)
+            self.assertEqual((os.readlink(self.out / link), (self.out / file.format(30)).exists()), (to.format(20), False))
+            self.move(saved)
+            self.assertEqual(os.readlink(self.out / link), to.format(20))
+
+    def test_a_link_to_the_best_checkpoint_keeps_that_one(self):
+        self.start("net-*.pt")
+        self.save({**at(10, "net-{}.pt"), "best": "net-10.pt"})
+        for step in range(20, 70, 10):
+            saved = self.save(at(step, "net-{}.pt"), after=0)
+            self.clock += 100
+        self.move(saved)
+        self.assertEqual((sorted(self.there()), saved.path.name), (["best", "net-10.pt", "net-60.pt"], "net-60.pt"))
+
+    def test_orbax_counts_once_it_has_committed(self):
+        self.start("*")
+        for step, random in ((20, "0a1b2c3d4e"), (40, "9f8e7d6c5b")):
+            files = {f"{step}/_CHECKPOINT_METADATA": json.dumps({"commit_timestamp_nsecs": None}).encode(), f"{step}/state/d/{random}": b"w"}
+            self.write(files)
+            self.assertIsNone(self.take())
+            files[f"{step}/_CHECKPOINT_METADATA"] = json.dumps({"commit_timestamp_nsecs": self.clock * SECOND}).encode()
+            saved = self.save({**files, f"{step + 20}.orbax-checkpoint-tmp/state/d/1": ZIP}, after=2)
+            self.assertEqual((saved.step, len(saved.times)), (step, 2))
