@@ -32,7 +32,7 @@ class Scanner:
     """Names are relative to the pattern's base."""
 
     def __init__(self, pattern: Pattern) -> None:
-        self._pattern = pattern
+        self._pattern, self._prefix = pattern, os.path.join(pattern.base, "")
         self._beside: dict[str, Seen] = {}
         self._seen_markers: dict[str, Seen] = {}
         self._whole: dict[str, bool] = {}
@@ -45,7 +45,8 @@ class Scanner:
 
     def name(self, path: Path) -> str:
         """What all nodes call it."""
-        return os.path.relpath(path, self._pattern.base)
+        text = str(path)
+        return text[len(self._prefix) :] if text.startswith(self._prefix) else os.path.relpath(text, self._pattern.base)
 
     def scan(self, matches: Iterable[Found]) -> dict[str, Seen]:
         """The files of these matches, which come newest first."""
@@ -75,7 +76,7 @@ class Scanner:
         return there
 
     def _files(self, match: str, found: Found) -> Iterator[tuple[str, Seen]]:
-        if found.path / formats.ORBAX in found.files:
+        if not found.is_file and found.path / formats.ORBAX in found.files:
             # Orbax commits all its files at once, and names them at random.
             yield f"{match}/{formats.ORBAX}", Seen(match, Stamp(found.modified_ns, sum(stamp.size for stamp in found.files.values())))
             return
@@ -110,7 +111,8 @@ class Scanner:
         real = {found.path: found for found in self.found.values() if not found.path.is_symlink()}
         base = self._pattern.base
         top = base if base == self._pattern.origin else base.parent
-        for directory in {parent for path in real for parent in path.parents if parent.is_relative_to(top)}:
+        parents = {path.parent for path in real}
+        for directory in {above for parent in parents for above in (parent, *parent.parents) if above.is_relative_to(top)}:
             with contextlib.suppress(OSError), os.scandir(directory) as entries:
                 for entry in itertools.islice(entries, None if directory.is_relative_to(base) else MAX_ENTRIES):
                     with contextlib.suppress(OSError):

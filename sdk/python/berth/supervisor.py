@@ -330,7 +330,9 @@ def _register(registrar: Registrar, relay: Relay, observer: Observer, end: Futur
             may_retry = gatherer is not None and ended_well is not None and gatherer.may_complete(ended_at, ended_well)
             saved = registrar.take(activity, observer.saved_step() or relay.step, may_retry=may_retry)
             waits_for_nodes = may_retry and registrar.has_new
-            if saved is not None:
+            if saved is None:
+                pause = pause_after(began)
+            else:
                 saved.trains_on = observer.trains_on(registrar.taken_ns)
                 if gatherer is not None and saved.shards > 1:
                     gatherer.report(saved)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 import slow_disk
 import torch
-
-STEP_SECONDS = 0.05
 
 
 def model() -> torch.nn.Module:
@@ -21,7 +18,7 @@ def sample(number: int) -> torch.Tensor:
 
 
 def loss(network: torch.nn.Module, inputs: torch.Tensor) -> torch.Tensor:
-    time.sleep(STEP_SECONDS)
+    slow_disk.compute()
     return (network(inputs) - inputs.sum(-1, keepdim=True)).square().mean()
 
 

@@ -1,6 +1,7 @@
 """Makes one save of each of the first two attempts pause in its middle, so that a test can evict the job then."""
 
 import hashlib
+import itertools
 import os
 import time
 from pathlib import Path
@@ -8,15 +9,21 @@ from pathlib import Path
 STEPS, SAVE_STEPS = 60, 10
 #: By attempt.
 SLOW_SAVES = {"1": 20, "2": 40}
-SECONDS = 6
+SECONDS, STEP_SECONDS = 6, 0.05
+_steps = itertools.count(1)
+
+
+def compute() -> None:
+    """Takes the time of a step. The job is to resume from its first save, so that has to be registered before the second."""
+    time.sleep(STEP_SECONDS)
+    if os.environ.get("SLOW") and next(_steps) == SAVE_STEPS + 5:
+        while not Path(os.environ["NOTES"], "registered").exists():
+            time.sleep(0.1)
 
 
 def pause_in_save(step: int) -> None:
     attempt, notes = os.environ["BERTH_ATTEMPT"], Path(os.environ["NOTES"])
     if os.environ.get("SLOW") and step == SLOW_SAVES.get(attempt) and not (note := notes / f"saving-{attempt}-{os.getpid()}").exists():
-        # The job is to resume from the save before, so that one has to be registered.
-        while not (notes / "registered").exists():
-            time.sleep(0.1)
         note.touch()
         time.sleep(SECONDS)
 

@@ -3,7 +3,6 @@
 import os
 import re
 import sys
-import time
 
 import jax
 import numpy as np
@@ -28,7 +27,7 @@ while step < slow_disk.STEPS:
     inputs = np.random.default_rng(step).normal(size=(4, 8)).astype(np.float32)
     momentum = 0.9 * state["momentum"] + np.asarray(gradient(state["weights"], inputs))
     state = {"weights": state["weights"] - 0.01 * momentum, "momentum": momentum}
-    time.sleep(0.05)
+    slow_disk.compute()
     if step % slow_disk.SAVE_STEPS == 0:
         manager.save(step, args=ocp.args.StandardSave(state))
 manager.close()

@@ -47,3 +47,20 @@ mod smoke {
         run_suite("test_objects.py").await;
     }
 }
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn no_resume_is_from_a_mixed_or_partial_save_in_10000_runs() {
+        let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python");
+        let output = Command::new("python3")
+            .args(["-B", "tests/test_whole_saves.py", "10000"])
+            .current_dir(&package)
+            .env("PYTHONPATH", &package)
+            .output()
+            .unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("10000 runs, 0 wrong"), "{report}");
+    }
+}
