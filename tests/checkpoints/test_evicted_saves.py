@@ -39,7 +39,11 @@ class Cluster(harness.Cluster):
             return self.json("job", job)["state"] in ("completed", "failed")
 
         harness.until(what, lambda: check() or is_over(), SECONDS, pause=0.5)
-        assert check(), f"{what}: {self.berth('events', '--job', job)}{self.run('logs', job, '--all', check=False).stdout}"
+        assert check(), f"{what}: {self.report(job)}"
+
+    def report(self, job):
+        logs = [self.run("logs", job, "--all", "--attempt", attempt, check=False).stdout[-3000:] for attempt in (1, 2, 3)]
+        return "\n".join([self.berth("events", "--job", job), *logs])
 
     def weights(self, job, notes):
         self.follow(job, "it completes", lambda: self.json("job", job)["state"] == "completed")
@@ -65,8 +69,7 @@ class EvictedSaves(unittest.TestCase):
 
             self.assertEqual(cluster.weights(job, notes), cluster.weights(*undisturbed))
             starts = [int((notes / f"start-{attempt}").read_text()) for attempt in (1, 2, 3)]
-            self.assertEqual(starts[:2], [0, 10])
-            self.assertGreaterEqual(starts[2], 40)
+            self.assertEqual([*starts[:2], min(starts[2], 40)], [0, 10, 40], cluster.report(job))
             self.assertEqual(cluster.json("job", job)["restarts"], 1)
 
     def test_sharded(self):

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 #: Shortest and longest pause between two looks at the disk.
 LOOK_SECONDS = (0.25, 10.0)
-#: Between these, a pause is so many times as long as a look took: shared file systems are slow.
-PAUSE_PER_LOOK = 20
+#: Between these, a pause is so many times as long as the listing took, since shared file systems are slow, or as the whole look.
+PAUSE_PER_LISTING, PAUSE_PER_LOOK = 20, 3
 #: After so long without a change, the log says why a checkpoint is not registered.
 COMPLAIN_NS = 70 * SECOND
 #: Pause after a copy has failed: a full disk is not filled again at once.
@@ -70,10 +70,13 @@ class Registrar:
         self.note: RecoveryNote | None = None
         #: When the checkpoint that `take` has returned last was written.
         self.taken_ns = 0
+        #: How long the file system took at the last look.
+        self.listing_seconds = 0.0
 
     def look(self, now_ns: int, ending: Ending | None = None) -> None:
         """Notes what has changed."""
-        matches = self.pattern.find()
+        began, matches = time.monotonic(), self.pattern.find()
+        self.listing_seconds = time.monotonic() - began
         if self._log is None:
             self._cleared = {found.path: found for found in matches}
         elif self._ownership is not None:
@@ -236,9 +239,9 @@ class Registrar:
         return (step or 0) if own is None else own
 
 
-def pause_after(began: float) -> float:
+def pause_after(began: float, listing_seconds: float) -> float:
     """The pause after a look at the disk that began at this time."""
-    return min(max((time.monotonic() - began) * PAUSE_PER_LOOK, LOOK_SECONDS[0]), LOOK_SECONDS[1])
+    return min(max((time.monotonic() - began) * PAUSE_PER_LOOK, listing_seconds * PAUSE_PER_LISTING, LOOK_SECONDS[0]), LOOK_SECONDS[1])
 
 
 def drop_if_refused(saved: Saved) -> None:

@@ -136,7 +136,7 @@ class Reporter:
     def saved(self) -> bool:
         """The checkpoint that Berth has asked for is written. Waits for the stop, because more steps would be lost; true if it came."""
         if self._task is not None:
-            self._tell_supervisor(str(file_time_ns()), SAVED)
+            self._tell_supervisor(str(time.time_ns()), SAVED)
             self._task._saved_elsewhere()
             if self._task.stop_requested:
                 return True

@@ -292,8 +292,14 @@ class Search:
         if last.gone_ns or last.name == last.seen.match and _TEXT.search(last.name) and not self._pairs_with_new(part):
             return True
         # Without a part that it had, this checkpoint would be of less use than the one before.
-        is_stray = self._is_always_open(part) or last.seen.match in self.rejected or "best" in part.family.lower()
+        is_lasting = self._is_always_open(part) and (self._quiet_ns(last.began_ns) >= PATIENCE_NS or last.order < self._first_order)
+        is_stray = is_lasting or last.seen.match in self.rejected or "best" in part.family.lower()
         return not self.kept[part] and (is_stray or last.seen.is_beside)
+
+    @functools.cached_property
+    def _first_order(self) -> tuple[int, int, int]:
+        """Of the oldest write that was finished."""
+        return min((write.order for writes in self.parts.values() for write in writes if not write.lack), default=(0, 0, 0))
 
     def _pairs_with_new(self, part: Part) -> bool:
         """True if it is usually written with a part of this save."""

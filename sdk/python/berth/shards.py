@@ -49,7 +49,7 @@ class ShardWriter:
         # Each write with its number, its state, and the number of the change that gave it this state.
         self._writes: dict[Write, tuple[int, object, int]] = {}
         self._changes = 0
-        self._activity = Activity(0)
+        self._activity, self._listing_seconds = Activity(0), 0.0
         self._listener = Listener(ownership.journal.file.name if ownership else "")
         self._is_welcome = self._is_dismissed = False
         self._ended_well: bool | None = None
@@ -74,7 +74,7 @@ class ShardWriter:
                     break
                 if not self._is_welcome or ended is not None and began - self._heard_at > BRIEF_LINGER_SECONDS:
                     self._listener.announce()
-                self._listener.answer(lambda request: self._handle(request, report, activity), pause_after(began) if ended is None else LOOK_SECONDS[0])
+                self._listener.answer(lambda request: self._handle(request, report, activity), pause_after(began, self._listing_seconds) if ended is None else LOOK_SECONDS[0])
                 self._drop_refused()
         finally:
             self._listener.close()
@@ -116,8 +116,9 @@ class ShardWriter:
         return {}
 
     def _look(self, activity: Activity) -> None:
-        self._activity = activity
-        new = self._log.look(activity.now_ns, self._scanner.scan(self._pattern.find()))
+        began, matches = time.monotonic(), self._pattern.find()
+        self._activity, self._listing_seconds = activity, time.monotonic() - began
+        new = self._log.look(activity.now_ns, self._scanner.scan(matches))
         if self._log.unfinished:
             self._scanner.examine(self._log, activity.now_ns, activity.ending)
         for write in [*self._writes, *(write for write in new if not self._is_foreign(write))]:

@@ -317,7 +317,7 @@ def _register(registrar: Registrar, relay: Relay, observer: Observer, end: Futur
             say(f"checkpoint.watch: {error}")
             pause = LOOK_SECONDS[1]
             continue
-        pause = pause_after(began)
+        pause = pause_after(began, registrar.listing_seconds)
         if is_alone and (registrar.has_new or ended_well and end.result().code == 0):
             relay.settle()
         if relay.resumption.is_fresh and not is_anew:
@@ -331,7 +331,7 @@ def _register(registrar: Registrar, relay: Relay, observer: Observer, end: Futur
             saved = registrar.take(activity, observer.saved_step() or relay.step, may_retry=may_retry)
             waits_for_nodes = may_retry and registrar.has_new
             if saved is None:
-                pause = pause_after(began)
+                pause = pause_after(began, registrar.listing_seconds)
             else:
                 saved.trains_on = observer.trains_on(registrar.taken_ns)
                 if gatherer is not None and saved.shards > 1:

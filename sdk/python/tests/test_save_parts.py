@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 
-from berth import restore
+from berth import restore, snapshot
 from berth.writes import SECOND
 from test_watched import ZIP, OnDisk, torch_file
 
@@ -154,3 +154,21 @@ class SavePartsTest(OnDisk):
             files[f"{step}/_CHECKPOINT_METADATA"] = json.dumps({"commit_timestamp_nsecs": self.clock * SECOND}).encode()
             saved = self.save({**files, f"{step + 20}.orbax-checkpoint-tmp/state/d/1": ZIP}, after=2)
             self.assertEqual((saved.step, len(saved.times)), (step, 2))
+
+    def test_a_save_on_request_need_not_have_the_parts_of_the_regular_ones(self):
+        self.start("*.ckpt")
+        self.save(at(10, "step={}.ckpt", "last.ckpt"))
+        self.write(at(13, "last.ckpt"))
+        self.assertIsNone(self.take(1))
+        self.known = {"saved_ns": self.clock * SECOND}
+        self.assertEqual(self.save({}, after=0).path.name, "last.ckpt")
+
+    def test_a_checkpoint_of_release_0_5_is_the_model_of_the_next_save(self):
+        self.start("*.pt")
+        self.save(at(10, "net.pt", "optim.pt"))
+        file = next(self.root.glob("berth-1/*/watched.json"))
+        file.write_text(json.dumps({key: value for key, value in json.loads(file.read_text()).items() if key not in ("history", "pointers")}))
+        self.move(snapshot.Snapshot(file.parent, self.pattern))
+        self.write(at(20, "net.pt"))
+        self.assertIsNone(self.take())
+        self.assertEqual(len(self.save(at(20, "optim.pt")).parts), 2)

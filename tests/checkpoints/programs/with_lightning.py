@@ -1,6 +1,4 @@
-"""Lightning, which resumes through its link `last.ckpt`, and pauses before it moves that."""
-
-from pathlib import Path
+"""Lightning, which resumes through its link `last*.ckpt`, and pauses before it moves that."""
 
 import lightning
 import regression
@@ -33,5 +31,5 @@ class SlowCheckpoint(ModelCheckpoint):
 saver = SlowCheckpoint("out", every_n_train_steps=slow_disk.SAVE_STEPS, save_top_k=-1, save_last="link")
 trainer = lightning.Trainer(max_steps=slow_disk.STEPS, accelerator="cpu", callbacks=[saver], logger=False, enable_progress_bar=False)
 model, loader = Model(), torch.utils.data.DataLoader([regression.sample(number) for number in range(1000)])
-trainer.fit(model, loader, ckpt_path="out/last.ckpt" if Path("out/last.ckpt").exists() else None)
+trainer.fit(model, loader, ckpt_path="last")
 regression.report(model)
