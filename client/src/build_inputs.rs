@@ -1,7 +1,7 @@
 //! Finds the files that a job's `setup` reads, and sends them as an upload.
 //!
 //! The archive's hash identifies the environment, so it has neither timestamps nor the directory's own name. Of an
-//! editable package it has only an outline, and tasks import the current sources. Absolute paths inside the files are
+//! editable package it has only an outline and what compilers need, and tasks import the current sources. Absolute paths inside the files are
 //! left to the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,12 +9,14 @@ use std::fs::{self, File};
 use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 
+use berth_types::JobSpec;
 use berth_types::builds::{BuildRecipe, PackageManager, normalise_path};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::package_layout::{PackageLayout, git_archival};
 use crate::upload::{UploadListing, send_archive};
+use crate::{build_scan, compiled_package};
 
 const MAX_BYTES: usize = 512 << 20;
 /// How the names of the files begin that build backends read for a package's metadata.
@@ -198,6 +200,9 @@ impl BuildInputs {
         for source_dir in &layout.source_dirs {
             self.add_outline(source_dir)?;
         }
+        for file in compiled_package::build_files(dir)? {
+            self.add_file(&file)?;
+        }
         self.add_git_version(dir);
         Ok(())
     }
@@ -328,6 +333,13 @@ impl BuildInputs {
         let mut file = archive.into_inner()?;
         file.rewind()?;
         Ok(file)
+    }
+
+    /// Records in the recipe what the files and the job's scripts say about the build.
+    pub fn describe(&self, spec: &JobSpec, recipe: &mut BuildRecipe) {
+        recipe.compiled_dirs = build_scan::compiled_dirs(&self.files);
+        recipe.read_variables = build_scan::read_variables(&self.files, recipe, spec);
+        recipe.uv_commands = build_scan::uv_commands(spec);
     }
 
     /// Sends the files, and completes the recipe. `uploaded` is the directory that the job uploads.

@@ -2,18 +2,19 @@
 //! request.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use berth_api::rerun::later_runs;
-use berth_proto::{from_status, v1};
-use berth_types::{Epoch, ErrorKind, JobId, JobState, JobView, NodeId};
+use berth_types::{Epoch, ErrorKind, JobId, JobState, JobView};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::lookup::is_hidden;
+use crate::results::{DirectorySearch, ResultsArchive, TaskDirectory};
 
 /// The name prefix of the temporary directories into which files are downloaded.
 const STAGING_PREFIX: &str = ".berth-fetch-";
@@ -23,8 +24,8 @@ struct StagedFiles {
     rank: u32,
     staging: tempfile::TempDir,
     names: Vec<PathBuf>,
-    /// The error that cut the transfer short.
-    error: Option<Error>,
+    /// The machine that wrote them is gone for good.
+    is_departed: bool,
 }
 
 impl StagedFiles {
@@ -68,10 +69,37 @@ pub enum FetchMiss {
     Element(String, Error),
     /// Files of the node of this rank.
     Worker(u32, Error),
+    /// Files of this rank in an earlier attempt.
+    Attempt(Epoch, u32, Error),
     /// A file whose content on this rank differs from that on an earlier rank.
     Differs(u32, PathBuf),
     /// A file that already exists locally with different content.
     Exists(PathBuf),
+}
+
+impl fmt::Display for FetchMiss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Element(name, error) => write!(f, "{name}: {error}"),
+            Self::Worker(rank, error) => write!(f, "worker {rank}: {error}"),
+            Self::Attempt(epoch, rank, error) => {
+                write!(
+                    f,
+                    "what worker {rank} wrote in attempt {epoch} is missing: {error}"
+                )
+            }
+            Self::Differs(rank, path) => write!(
+                f,
+                "worker {rank} has a different {}: fetch it with --rank {rank} --to DIRECTORY",
+                path.display()
+            ),
+            Self::Exists(path) => write!(
+                f,
+                "{} already exists with different content: add --force, or --to DIRECTORY",
+                path.display()
+            ),
+        }
+    }
 }
 
 struct FetchState<'a, F> {
@@ -175,127 +203,87 @@ async fn newest_run(
     }
 }
 
-/// Fetches the files of one job or array element: first those of its latest attempt, then those of earlier ones.
+/// Fetches the files of one job or array element: first those of its latest attempt, then those of earlier ones. Each
+/// disk has its own working directory, so files that a job wrote before it moved stay behind.
 async fn fetch_job(
     client: &Client,
     job: &JobView,
     dest: &Path,
     fetch: &mut FetchState<'_, impl FnMut(FetchMiss)>,
 ) -> Result<(), Error> {
-    let nodes: Vec<NodeId> = match (&job.attempt, job.past.last()) {
-        (Some(attempt), _) => attempt
-            .tasks
-            .iter()
-            .map(|task| task.placement.node)
-            .collect(),
-        (None, Some(past)) => past.nodes.clone(),
-        (None, None) => {
-            return Err(Error::failed(
-                format!("job {} has not run", job.id),
-                format!("`berth why {}` says why", job.id),
-            ));
-        }
+    let mut search = DirectorySearch::new(job, fetch.options.rank);
+    let Some(latest) = search.next_attempt() else {
+        return Err(Error::failed(
+            format!("job {} has not run", job.id),
+            format!("`berth why {}` says why", job.id),
+        ));
     };
-
     fetch.uploaded.clear();
-    let mut seen = BTreeSet::new();
-    let ranks = ranks_to_fetch(&nodes, fetch.options.rank, &mut seen);
-    for &rank in &ranks {
-        // A node's failure is only a miss, unless it is the sole node and has sent nothing.
-        let mut received = match receive(client, job.id, None, rank, dest).await {
-            Err(error) if ranks.len() > 1 => {
-                fetch.record_miss(FetchMiss::Worker(rank, error));
-                continue;
-            }
-            received => received?,
-        };
-        match received.error.take() {
-            Some(error) if received.names.is_empty() && ranks.len() == 1 => return Err(error),
-            Some(error) => fetch.record_miss(FetchMiss::Worker(rank, error)),
-            None => {}
-        }
+    let mut failures = Vec::new();
+    let mut has_files = false;
+    for &directory in &latest {
+        let (mut received, error) = receive(client, job.id, directory, dest, &mut search).await?;
+        failures.extend(error.map(|error| FetchMiss::Worker(directory.rank, error)));
         received
             .names
             .retain(|name| !is_fetched_copy(name, fetch.array));
+        has_files |= !received.names.is_empty();
         for name in received.take_written(job) {
             fetch.install(&received, &name, &dest.join(&name))?;
         }
         fetch.uploaded.push(received);
     }
 
-    // The uploaded files are installed even if an earlier attempt cannot be fetched.
-    let earlier = fetch_earlier_attempts(client, job, dest, seen, fetch).await;
+    let has_upload = job.spec.setup.iter().any(|setup| setup.upload.is_some());
+    while let Some(directories) = search.next_attempt() {
+        for directory in directories {
+            let (mut received, error) =
+                receive(client, job.id, directory, dest, &mut search).await?;
+            has_files |= !received.names.is_empty();
+            fetch.install_earlier(job, directory.epoch, &mut received, dest)?;
+            match error {
+                // Several agents on one machine, or a file server and its clients, may have shared the directory.
+                Some(error) if !has_upload && !received.is_departed => {
+                    let miss = FetchMiss::Attempt(directory.epoch, directory.rank, error);
+                    fetch.summary.notes.push(miss.to_string());
+                }
+                Some(error) => {
+                    failures.push(FetchMiss::Attempt(directory.epoch, directory.rank, error))
+                }
+                None => {}
+            }
+            if has_upload {
+                fetch.uploaded.push(received);
+            }
+        }
+    }
     fetch.install_uploaded(dest)?;
-    earlier
-}
 
-/// Returns one rank for each node that is not `seen` yet, and adds those nodes to `seen`.
-fn ranks_to_fetch(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>) -> Vec<u32> {
-    let mut ranks = Vec::new();
-    for (rank, node) in (0u32..).zip(nodes) {
-        if only.is_none_or(|only| only == rank) && seen.insert(*node) {
-            ranks.push(rank);
+    // Without any file, the failure of the sole node is that of the whole fetch.
+    let is_total = !has_files && latest.len() == 1;
+    let mut result = Ok(());
+    for failure in failures {
+        match failure {
+            FetchMiss::Worker(_, error) if is_total => result = Err(error),
+            // The miss must name the element.
+            failure if fetch.array.is_some() => {
+                let error = Error::failed(
+                    failure.to_string(),
+                    "`berth job` says where its results are",
+                );
+                fetch.record_miss(FetchMiss::Element(element_name(job), error));
+            }
+            failure => fetch.record_miss(failure),
         }
     }
-    match only {
-        // Let the master report that there is no such worker.
-        Some(rank) if seen.is_empty() => vec![rank],
-        _ => ranks,
-    }
+    result
 }
 
-/// Fetches from the nodes of earlier attempts. Each node has its own copy of an upload, so files that a job wrote
-/// before it moved stay behind.
-async fn fetch_earlier_attempts(
-    client: &Client,
-    job: &JobView,
-    dest: &Path,
-    mut seen: BTreeSet<NodeId>,
-    fetch: &mut FetchState<'_, impl FnMut(FetchMiss)>,
-) -> Result<(), Error> {
-    let setup = job.spec.setup.as_ref();
-    if setup.is_none_or(|setup| setup.upload.is_none()) {
-        return Ok(());
+fn element_name(job: &JobView) -> String {
+    match job.element {
+        Some(element) => format!("{}_{}", element.array, element.index),
+        None => job.id.to_string(),
     }
-    for past in job.past.iter().rev() {
-        let attempt = format!("attempt {} of job {}", past.epoch, job.id);
-        for rank in ranks_to_fetch(&past.nodes, fetch.options.rank, &mut seen) {
-            let missing_note =
-                |error: Error| format!("what worker {rank} wrote in {attempt} is missing: {error}");
-            let mut received = match receive(client, job.id, Some(past.epoch), rank, dest).await {
-                Ok(received) => received,
-                Err(error) => {
-                    fetch.summary.notes.push(missing_note(error));
-                    continue;
-                }
-            };
-            if let Some(error) = received.error.take() {
-                fetch.summary.notes.push(missing_note(error));
-            }
-
-            // An older version of a file that is already fetched goes into the attempt's own directory.
-            let aside = dest.join(format!("attempt-{}", past.epoch));
-            let mut has_older = false;
-            for name in received.take_written(job) {
-                let source = received.staging.path().join(&name);
-                let mut path = dest.join(&name);
-                if fetch.summary.files.contains(&path) && !files_are_equal(&source, &path)? {
-                    path = aside.join(&name);
-                    has_older = true;
-                }
-                fetch.install(&received, &name, &path)?;
-            }
-            fetch.uploaded.push(received);
-            let note = format!(
-                "{} has the files of {attempt} that a later one rewrote",
-                aside.display()
-            );
-            if has_older && !fetch.summary.notes.contains(&note) {
-                fetch.summary.notes.push(note);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// True for a file that a fetch has created. A node sends those back if it shares the destination directory.
@@ -312,6 +300,37 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
     fn record_miss(&mut self, missed: FetchMiss) {
         self.summary.missed += 1;
         (self.on_missed)(missed);
+    }
+
+    /// Installs what an earlier attempt has written. An older version of a fetched file goes into `attempt-N`.
+    fn install_earlier(
+        &mut self,
+        job: &JobView,
+        epoch: Epoch,
+        received: &mut StagedFiles,
+        dest: &Path,
+    ) -> Result<(), Error> {
+        let aside = dest.join(format!("attempt-{epoch}"));
+        let note = format!(
+            "{} has the files of attempt {epoch} of job {} that a later one rewrote",
+            aside.display(),
+            job.id
+        );
+        received
+            .names
+            .retain(|name| !is_fetched_copy(name, self.array));
+        for name in received.take_written(job) {
+            let source = received.staging.path().join(&name);
+            let mut path = dest.join(&name);
+            if self.summary.files.contains(&path) && !files_are_equal(&source, &path)? {
+                path = aside.join(&name);
+                if !self.summary.notes.contains(&note) {
+                    self.summary.notes.push(note.clone());
+                }
+            }
+            self.install(received, &name, &path)?;
+        }
+        Ok(())
     }
 
     /// Installs the unchanged uploaded files, except those that the job has rewritten on any node.
@@ -375,28 +394,39 @@ fn files_are_equal(left: &Path, right: &Path) -> io::Result<bool> {
     }
 }
 
-/// Downloads a worker's archive of results, and unpacks it into a staging directory in `dest`.
+/// Downloads a directory's results into a staging directory in `dest`. Also returns the error that cut that short.
 async fn receive(
     client: &Client,
     job: JobId,
-    epoch: Option<Epoch>,
-    rank: u32,
+    directory: TaskDirectory,
     dest: &Path,
-) -> Result<StagedFiles, Error> {
-    let request = v1::LogsRequest {
-        job: job.0,
-        rank,
-        attempt: epoch.map(|epoch| epoch.0),
-        stream: v1::LogStream::Results.into(),
-        ..v1::LogsRequest::default()
+    search: &mut DirectorySearch<'_>,
+) -> Result<(StagedFiles, Option<Error>), Error> {
+    let opened = ResultsArchive::open(client, job, directory, false).await;
+    // A refusal holds for all directories.
+    let opened = match opened {
+        Err(error) if error.is_api_error(ErrorKind::PermissionDenied) => return Err(error),
+        opened => opened,
     };
-    let mut chunks = client.logs(&request).await?;
     let staging = fs::create_dir_all(dest)
         .and_then(|()| tempfile::TempDir::with_prefix_in(STAGING_PREFIX, dest))
         .map_err(|e| Error::file(dest, e))?;
+    let mut staged = StagedFiles {
+        rank: directory.rank,
+        staging,
+        names: Vec::new(),
+        is_departed: false,
+    };
+    let mut archive = match opened {
+        Ok(archive) if search.is_repeat(directory, &archive.source) => return Ok((staged, None)),
+        Ok(archive) => archive,
+        Err(error) => return Ok((staged, Some(error))),
+    };
+    search.record(directory, &archive);
+    staged.is_departed = archive.source.departed;
 
     let (mut reader, mut writer) = io::pipe()?;
-    let dir = staging.path().to_owned();
+    let dir = staged.staging.path().to_owned();
     let unpacked = tokio::task::spawn_blocking(move || {
         let mut names = Vec::new();
         // Drain the stream, because the node's final status follows the end of the archive.
@@ -405,12 +435,12 @@ async fn receive(
         (names, result.err())
     });
     let node_error = loop {
-        let chunk = match chunks.message().await {
+        let chunk = match archive.next_piece().await {
             Ok(Some(chunk)) => chunk,
             Ok(None) => break None,
-            Err(status) => break Some(from_status(&status).into()),
+            Err(error) => break Some(error),
         };
-        if writer.write_all(&chunk.data).is_err() {
+        if writer.write_all(&chunk).is_err() {
             // The unpacker has stopped, and its error is collected below.
             break None;
         }
@@ -418,12 +448,8 @@ async fn receive(
     drop(writer);
     let (names, disk_error) = unpacked.await.map_err(io::Error::other)?;
     let error = node_error.or(disk_error.map(|e| Error::file(dest, e)));
-    Ok(StagedFiles {
-        rank,
-        staging,
-        names,
-        error,
-    })
+    staged.names = names;
+    Ok((staged, error))
 }
 
 /// Extracts regular files below `dir` and outside `.git`, and ignores anything else that a node might send.

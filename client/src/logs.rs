@@ -101,6 +101,7 @@ pub(crate) fn attempt_request(job: JobId, attempt: Epoch, rank: u32) -> LogsRequ
         follow: true,
         tail_bytes: None,
         offset: 0,
+        prefer_saved: false,
     }
 }
 

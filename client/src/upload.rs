@@ -89,6 +89,11 @@ impl UploadListing {
     /// Lists a directory, honouring `.gitignore` and `.berthignore`. Stops early, without an error, once it has found
     /// too much for an upload; [`Self::check_size`] reports that.
     pub fn scan(root: &Path) -> Result<Self, Error> {
+        Self::scan_where(root, |_| true)
+    }
+
+    /// Like [`Self::scan`], but neither counts nor enters what `is_wanted` rejects.
+    pub(crate) fn scan_where(root: &Path, is_wanted: fn(&Path) -> bool) -> Result<Self, Error> {
         let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
             return Err(Error::invalid(
                 format!("upload: {} is not a directory", root.display()),
@@ -105,7 +110,7 @@ impl UploadListing {
             .parents(in_git)
             .require_git(in_git)
             .add_custom_ignore_filename(".berthignore")
-            .filter_entry(|entry| entry.file_name() != ".git")
+            .filter_entry(move |entry| entry.file_name() != ".git" && is_wanted(entry.path()))
             .sort_by_file_name(Ord::cmp);
 
         let mut listing = Self {

@@ -166,6 +166,20 @@ impl OutputArchives {
         ))?)
     }
 
+    /// The name of a node that has archived this task.
+    pub fn node_of(&self, key: TaskKey) -> Result<Option<String>> {
+        let TaskKey { job, epoch, rank } = key;
+        let prefix = format!("/epoch-{epoch}-rank-{rank}-");
+        for object in self.store.list(&self.dir.join(&format!("job-{job}"))?) {
+            if let Some((_, name)) = object?.url.to_string().rsplit_once(&prefix)
+                && let Some(node) = name.strip_suffix(".output")
+            {
+                return Ok(Some(node.to_owned()));
+            }
+        }
+        Ok(None)
+    }
+
     /// Fails with `NotFound` if there is no archive.
     pub fn read(&self, query: &ArchiveQuery) -> Result<ArchiveReader> {
         let mut index = self.index(query, query.key.rank)?;

@@ -2,6 +2,8 @@
 
 import os
 import sys
+import sysconfig
+import tarfile
 import tempfile
 import unittest
 import zipfile
@@ -26,7 +28,23 @@ def write_wheel(directory: Path, version: str) -> None:
         wheel.writestr(f"dep-{version}.dist-info/RECORD", "")
 
 
-class Setup(unittest.TestCase):
+EXTENSION = """
+#include <Python.h>
+static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, "_fast"};
+PyMODINIT_FUNC PyInit__fast(void) { return PyModule_Create(&module); }
+"""
+# Lets a build use the suite's setuptools, without an index.
+BACKEND = f"import sys\nsys.path.insert(0, {sysconfig.get_path('purelib')!r})\nfrom setuptools.build_meta import *\n"
+BUILD_SYSTEM = 'build-system = { requires = [], build-backend = "backend", backend-path = ["."] }\n'
+
+
+def write_files(directory: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+class ProjectOnCluster(unittest.TestCase):
     def setUp(self) -> None:
         self.cluster = Cluster()
         self.addCleanup(self.cluster.close)
@@ -66,6 +84,14 @@ class Setup(unittest.TestCase):
         self.cluster.berth("wait", job)
         return self.cluster.berth("logs", job, *flags)
 
+    def failure_of(self, job: str) -> str:
+        self.assertNotEqual(self.cluster.run("wait", job, check=False).returncode, 0)
+        details = self.cluster.json("job", job)
+        self.assertEqual(details["reason"], "SetupFailed")
+        return str(details["reason_text"])
+
+
+class Setup(ProjectOnCluster):
     def test_sweep_builds_once_per_node(self) -> None:
         sweep = self.submit(self.gated("uv.lock"), array="0-19")
         until("both nodes build", lambda: len(self.builds()) == 2)
@@ -92,7 +118,8 @@ class Setup(unittest.TestCase):
         self.cluster.daemons[node].kill()
         self.cluster.daemons[node].start()
         until("the node builds again", lambda: self.builds()[2:])
-        self.assertFalse(os.path.exists(f"/proc/{pid}"))
+        # A zombie has no program.
+        self.assertFalse(os.path.exists(f"/proc/{pid}/exe"))
         self.open_gate()
         self.assertIn("dep 1.0", self.output_of(job))
 
@@ -117,6 +144,79 @@ class Setup(unittest.TestCase):
         write_wheel(index, "2.0")
         self.open_gate()
         self.assertEqual(self.output_of(job, "--all").count("dep 1.0"), 2)
+
+
+class Requests(ProjectOnCluster):
+    def lock(self, pyproject: str) -> None:
+        (self.project / "pyproject.toml").write_text(pyproject)
+        run("uv", "lock", cwd=self.project, env=self.env)
+
+    def test_command_chooses_extras_and_groups(self) -> None:
+        write_wheel(self.project / "wheels", "2.0")
+        choices = 'optional-dependencies = { old = ["dep==1.0"], new = ["dep==2.0"] }'
+        conflicts = 'conflicts = [[{ extra = "old" }, { extra = "new" }]], no-index'
+        self.lock(PYPROJECT.replace('dependencies = ["dep"]', choices).replace("no-index", conflicts))
+        (self.project / "train.sh").write_text("EXTRA=new\nuv run --extra $EXTRA python -m dep\n")
+        (self.project / "hidden.py").write_text("import os\nos.system('uv run --extra old true')")
+        for command, expected in [
+            ("uv run --extra old python -m dep", "dep 1.0"),
+            ("bash train.sh", "dep 2.0"),
+            ("uv run python -m dep || true", "No module named dep"),
+            ("python hidden.py", "lacks dep"),
+            ("uv run --with dep==1.0 python -m dep", "dep 1.0"),
+        ]:
+            self.assertIn(expected, self.output_of(self.submit("uv.lock", command=f"({command}) 2>&1")))
+        both = self.submit("uv.lock", command="uv run --extra old true && uv run --extra new true")
+        self.assertIn("different versions", self.failure_of(both))
+
+    def test_extension_is_compiled_once_or_fails_the_setup(self) -> None:
+        files = {
+            "backend.py": BACKEND,
+            "setup.py": "from setuptools import *\nsetup(ext_modules=[Extension('study._fast', ['csrc/fast.c'], optional=True)])",
+            "csrc/fast.c": EXTENSION,
+            "requirements.txt": "--no-index\n-e .\n",
+            "src/study/train.py": "from . import _fast\nimport pathlib\nprint(*pathlib.Path(__file__).parent.glob('*.so'))",
+        }
+        write_files(self.project, files)
+        self.lock(BUILD_SYSTEM + 'project = { name = "study", version = "1", requires-python = ">=3.9" }')
+        self.open_gate()
+        keys: dict[str, Any] = {"nodes": ["n1"]}
+        for file in "uv.lock", "requirements.txt":
+            self.assertIn("/upload/src/study/_fast.", self.output_of(self.submit(self.gated(file), **keys)))
+        (self.project / "src/study/train.py").write_text("from . import _fast\nprint('edited')")
+        self.assertIn("edited", self.output_of(self.submit(self.gated("uv.lock"), **keys)))
+        self.assertEqual(len(self.builds()), 2)
+        in_place = f"cd {self.project}/src && python -m study.train"
+        self.assertIn("edited", self.output_of(self.submit("uv.lock", command=in_place)))
+
+        (self.project / "csrc/fast.c").write_text("not C")
+        for file in "uv.lock", "requirements.txt":
+            self.assertIn("study._fast has failed to compile", self.failure_of(self.submit(file)))
+        allowed = self.submit({"file": "uv.lock", "allow_fallback": True}, command="echo without")
+        self.assertIn("without", self.output_of(allowed))
+
+    def test_build_is_told_of_gpus_and_reuses_no_wheel_of_other_variables(self) -> None:
+        source = self.dir / "kernels-1"
+        told = "[os.getenv(name) for name in ('FORCE_CUDA', 'TORCH_CUDA_ARCH_LIST', 'MAX_JOBS')]"
+        setup = f"import os, setuptools\nopen('kernels.py', 'w').write(f\"print(*{{{told}}})\")\n"
+        setup += "setuptools.setup(name='kernels', version='1', py_modules=['kernels'])"
+        write_files(source, {"backend.py": BACKEND, "pyproject.toml": BUILD_SYSTEM, "setup.py": setup})
+        (self.dir / "index").mkdir()
+        with tarfile.open(self.dir / "index/kernels-1.tar.gz", "w:gz") as archive:
+            archive.add(source, source.name)
+        self.lock(PYPROJECT.replace('["dep"]', '["kernels"]').replace('"wheels"', f'"{self.dir}/index"'))
+        write_files(self.dir, {"cuda/bin/nvcc": "#!/bin/sh\necho compute_70; echo compute_75\n"})
+        (self.dir / "cuda/bin/nvcc").chmod(0o755)
+
+        toolkit, none = {"CUDA_HOME": str(self.dir / "cuda")}, {"CUDA_HOME": str(self.dir / "none")}
+        for gpus, env, expected in [
+            (0, toolkit, "None None None"),
+            (1, none, "None 8.0 3"),
+            (1, toolkit, "1 7.5+PTX 1"),
+            (1, {**toolkit, "FORCE_CUDA": "0", "TORCH_CUDA_ARCH_LIST": "9.0"}, "0 9.0 1"),
+        ]:
+            job = self.submit("uv.lock", command="python -m kernels", gpus=gpus, env={**self.env, **env})
+            self.assertEqual(self.output_of(job).strip(), expected)
 
 
 class BuildScript(unittest.TestCase):

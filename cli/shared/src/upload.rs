@@ -78,19 +78,19 @@ pub async fn send<'a>(
 
 /// Sends the files of the job's `setup`, unless it has those of an earlier job.
 pub async fn send_build_inputs(client: &Client, spec: &mut JobSpec) -> Result<(), CliError> {
-    let Some(setup) = spec.setup.as_mut().map(Arc::make_mut) else {
+    let unsent = spec
+        .build_recipe()
+        .filter(|own| own.archive.index.is_empty());
+    let Some(mut recipe) = unsent.cloned() else {
         return Ok(());
     };
-    if let Some(recipe) = &mut setup.build
-        && recipe.archive.index.is_empty()
-    {
-        let uploaded = setup
-            .upload
-            .as_ref()
-            .map(|upload| Path::new(&upload.directory));
-        let inputs = BuildInputs::read(recipe)?;
-        inputs.send(client, &spec.user, recipe, uploaded).await?;
-    }
+    let uploaded = for_job(spec).map(|upload| Path::new(&upload.directory));
+    let inputs = BuildInputs::read(&recipe)?;
+    inputs.describe(spec, &mut recipe);
+    inputs
+        .send(client, &spec.user, &mut recipe, uploaded)
+        .await?;
+    Arc::make_mut(spec.setup.get_or_insert_default()).build = Some(recipe);
     Ok(())
 }
 

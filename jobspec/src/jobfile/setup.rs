@@ -30,6 +30,18 @@ pub(super) const KEYS: &[KeySpec] = &[
         "Further files and directories that the build reads; a change in them builds it again",
     ),
     key(
+        "env",
+        ValueKind::StringList,
+        "none",
+        "Further [variables that the build depends on](../jobs/setup.md#variables), by name; a change in their values builds it again",
+    ),
+    key(
+        "allow_fallback",
+        ValueKind::Bool,
+        "false",
+        "Accept a build in which an [extension of your own packages](../jobs/setup.md#compiled-extensions) was not compiled",
+    ),
+    key(
         "dir",
         ValueKind::Path,
         "the job file's directory",
@@ -62,6 +74,8 @@ pub(super) fn read(
             .unwrap_or_default()
             .replace("\r\n", "\n");
         recipe.inputs = table.strings("inputs", errors).unwrap_or_default();
+        recipe.env_names = table.strings("env", errors).unwrap_or_default();
+        recipe.allow_fallback = table.boolean("allow_fallback", errors).unwrap_or_default();
         recipe.directory = table.string("dir", errors).unwrap_or_default();
         recipe.timeout_ms = table
             .duration_ms("timeout", errors)

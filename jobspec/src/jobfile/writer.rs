@@ -351,6 +351,12 @@ fn setup_keys(spec: &JobSpec, recipe: &BuildRecipe) -> Value {
             .map(|path| path_text(spec, path))
             .collect();
     }
+    if !recipe.env_names.is_empty() {
+        keys["env"] = json!(recipe.env_names);
+    }
+    if recipe.allow_fallback {
+        keys["allow_fallback"] = true.into();
+    }
     if recipe.timeout_ms != DEFAULT_TIMEOUT_MS {
         keys["timeout"] = json!(exact_duration(recipe.timeout_ms));
     }

@@ -40,6 +40,10 @@ impl SiteEntry for PoolSpec {
                 "spending_limit",
                 SettingRef::Spending(&mut self.spending_limit),
             ),
+            (
+                "unsaved_results_budget",
+                SettingRef::Price(&mut self.unsaved_results_budget_micros),
+            ),
             ("min_nodes", SettingRef::Count(&mut self.min_nodes)),
             ("max_nodes", SettingRef::Count(&mut self.max_nodes)),
             ("boot_time", SettingRef::Time(&mut self.boot_ms)),

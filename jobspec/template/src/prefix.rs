@@ -5,15 +5,8 @@ use berth_types::shell_words;
 
 use crate::resume;
 use crate::shell::{ScriptExpander, shell_command, shell_script};
+use crate::uv::UvCommand;
 use crate::values::TemplateValues;
-
-/// Options of `uv run` whose value is the next word.
-const UV_OPTIONS_WITH_VALUE: &str = "--allow-insecure-host --cache-dir --color --config-file --config-setting --config-settings-package \
-    --default-index --directory --env-file --exclude-newer --exclude-newer-package --extra --extra-index-url --find-links \
-    --fork-strategy --group --index --index-strategy --index-url --keyring-provider --link-mode --no-binary-package \
-    --no-build-isolation-package --no-build-package --no-extra --no-group --no-sources-package --only-group --package --prerelease \
-    --project --python --python-platform --refresh-package --reinstall-package --resolution --upgrade-group --upgrade-package \
-    --with --with-editable --with-requirements --no-editable-package --prerelease-package -C -P -f -i -p -w";
 
 /// Commands that only set up the environment for later ones.
 const SETUP_COMMANDS: [&str; 8] = [
@@ -58,22 +51,6 @@ fn setup_word_count(words: &[&str]) -> usize {
     commands.take_while(is_setup).map(<[_]>::len).sum()
 }
 
-/// Returns the index of the first word after the uv options that start at `index`. `-m` is left for the command, since
-/// it names the module to run.
-fn skip_uv_options(words: &[&str], mut index: usize) -> usize {
-    while let Some(&option) = words.get(index)
-        && option.starts_with('-')
-        && !matches!(option, "-m" | "--module")
-    {
-        let takes_value = UV_OPTIONS_WITH_VALUE.split(' ').any(|name| name == option);
-        index += if takes_value { 2 } else { 1 };
-        if option == "--" {
-            break;
-        }
-    }
-    index
-}
-
 /// Counts the leading words that wrap the command: `env`, `exec`, assignments and `uv run`. `None` if there are none,
 /// or if no command follows.
 fn wrapper_word_count(words: &[&str]) -> Option<usize> {
@@ -81,9 +58,10 @@ fn wrapper_word_count(words: &[&str]) -> Option<usize> {
     let mut index = words
         .iter()
         .position(|word| !matches!(*word, "env" | "exec") && !shell_words::is_assignment(word))?;
-    let subcommand = skip_uv_options(words, index + 1);
-    if words[index].rsplit('/').next() == Some("uv") && words.get(subcommand) == Some(&"run") {
-        index = skip_uv_options(words, subcommand + 1);
+    if let Some(uv) = UvCommand::parse(&words[index..])
+        && uv.subcommand == "run"
+    {
+        index += uv.word_count;
     }
     (1..words.len()).contains(&index).then_some(index)
 }

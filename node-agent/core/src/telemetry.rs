@@ -64,6 +64,9 @@ pub struct GpuIdentity {
     /// For an AMD GPU, the ROCm index, which counts integrated GPUs too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rocm_index: Option<u16>,
+    /// CUDA's compute capability, as `10 * major + minor`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compute_capability: Option<u32>,
 }
 
 impl GpuIdentity {

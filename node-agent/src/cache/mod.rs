@@ -30,6 +30,7 @@ use crate::checkpoint::copies::CheckpointCopier;
 use crate::config::{CacheConfig, DaemonConfig};
 pub(crate) use store::CacheStore;
 pub(crate) use subprocess::read_tail;
+pub(crate) use upload::UNPACKED_DIR;
 
 /// Created when Berth's package is installed.
 const PULL_ACCOUNT: &str = "berth-pull";

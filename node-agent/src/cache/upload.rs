@@ -14,6 +14,9 @@ use super::store::disk_error;
 use crate::impersonate::as_account;
 use crate::task::directories;
 
+/// The name of an unpacked upload in its [`owned_dir`].
+pub(crate) const UNPACKED_DIR: &str = "upload";
+
 /// The account's directory around an unpacked upload.
 pub(super) fn owned_dir(parent: &Path, upload: &DirectoryUpload) -> PathBuf {
     parent.join(format!("work-{:.8}", upload.sha256))
@@ -33,7 +36,7 @@ impl NodeCache {
     ) -> Result<PathBuf, PrepareError> {
         let owned_dir = owned_dir(job_dir, upload);
         let staging_dir = owned_dir.join("part");
-        let work_dir = owned_dir.join("upload");
+        let work_dir = owned_dir.join(UNPACKED_DIR);
         let item_name = format!("upload:{}", upload.sha256);
         // Holding the item's lock also keeps the job's tasks from unpacking at the same time.
         let guard = self.obtain_item(item_name, Some(&upload.sha256), |destination| {

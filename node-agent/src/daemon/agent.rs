@@ -533,6 +533,7 @@ fn node_spec(
         object_store: true,
         s3_datasets: config.store.s3_datasets,
         builds: true,
+        build_requests: true,
     };
     let mut counted = config.node.counted.as_map().clone();
     if let Some(scratch) = &preparer.scratch {

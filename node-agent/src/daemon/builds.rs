@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use berth_agent_core::{
     AdoptedPhase, AdoptedTask, AgentInput, BuildEffect, BuildInput, PrepareError, is_build,
 };
-use berth_agent_protocol::BuildOrder;
+use berth_agent_protocol::{BuildOrder, LaunchTask};
 use berth_types::builds::{BuildFailure, BuildRecipe, BuildResult};
 use berth_types::{EnvironmentId, TaskExit, TaskKey, UnixAccount};
 
@@ -23,6 +23,7 @@ use crate::cgroup::CgroupLimits;
 use crate::health::hooks::output_tail;
 use crate::impersonate::{as_account, open_regular};
 use crate::keeper::protocol::{Request, SpawnRequest};
+use crate::launch::build_settings::{BuildHost, compute_capability_of};
 use crate::launch::built_environment::{
     EXIT_MISSING_TOOL, build_launch, recipe_of, without_pip_advice,
 };
@@ -34,6 +35,8 @@ use crate::task::directories;
 const RESERVED_MILLICPU: u32 = 500;
 /// Installers need more memory than a small job does.
 const MIN_MEMORY_BYTES: u64 = 4 << 30;
+/// Enough for one run of nvcc on flash-attn's kernels.
+const MIN_GPU_MEMORY_BYTES: u64 = 6 << 30;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const EXIT_SIGKILL: i32 = 137;
 const EXIT_SIGTERM: i32 = 143;
@@ -89,6 +92,7 @@ impl Agent {
         let mut context = self.launch_context(order.launch.key.job);
         context.standby = None;
         let supervisor = BuildSupervisor {
+            host: self.build_host(&order.launch),
             order,
             context,
             preparer: Arc::clone(&self.preparer),
@@ -96,6 +100,28 @@ impl Agent {
             is_cancelled,
         };
         crate::blocking::spawn(move || supervisor.run());
+    }
+
+    fn build_host(&self, launch: &LaunchTask) -> BuildHost {
+        let inventory = self.gpus.as_ref();
+        let slots = inventory.into_iter().flat_map(|gpus| &gpus.slots);
+        let reported = slots.filter_map(|gpu| gpu.identity.as_ref()?.compute_capability);
+        let mut compute_capabilities = BTreeSet::from_iter(reported);
+        if compute_capabilities.is_empty() {
+            let models = self.node.gpus.iter().map(|gpu| gpu.model.as_str());
+            compute_capabilities.extend(models.filter_map(compute_capability_of));
+        }
+        let request = recipe_of(launch).and_then(|recipe| recipe.build_request.as_ref());
+        let min_bytes = match request {
+            Some(request) if request.for_gpus => MIN_GPU_MEMORY_BYTES,
+            _ => MIN_MEMORY_BYTES,
+        };
+        BuildHost {
+            compute_capabilities,
+            cuda_version: inventory.and_then(|gpus| gpus.driver.as_ref()?.cuda_version),
+            cpus: u64::from(self.node.millicpu / 1_000),
+            mem_bytes: launch.mem_bytes.max(min_bytes),
+        }
     }
 
     pub(super) fn on_build_event(&mut self, event: BuildEvent) {
@@ -180,6 +206,7 @@ impl Agent {
 
 struct BuildSupervisor {
     order: BuildOrder,
+    host: BuildHost,
     context: LaunchContext,
     preparer: Arc<TaskPreparer>,
     events: EventSender,
@@ -234,7 +261,7 @@ impl BuildSupervisor {
     }
 
     fn run_process(&self, recipe: &BuildRecipe, inputs: &Path) -> Result<TaskExit, PrepareError> {
-        let launch = build_launch(&self.order.launch, recipe, inputs);
+        let launch = build_launch(&self.order.launch, recipe, inputs, &self.host);
         // Drop the log of an earlier try.
         directories::remove(&self.context.layout.task_dir(launch.key))
             .map_err(PrepareError::node_error)?;
@@ -242,10 +269,9 @@ impl BuildSupervisor {
         let spawn = spawn.map_err(|error| PrepareError::node_error(error.reason))?;
         self.check_running(recipe, Duration::ZERO)?;
         let (waiter, exits) = mpsc::channel();
-        let mem_bytes = launch.mem_bytes.max(MIN_MEMORY_BYTES);
         self.send(BuildEvent::Spawn {
             spawn,
-            mem_bytes,
+            mem_bytes: self.host.mem_bytes,
             waiter,
         });
         self.wait(recipe, &exits)

@@ -1,6 +1,7 @@
 # Builds a job's environment in $BERTH_SETUP_DIR/env.
 #
 # $1 is the package manager or empty, $2 its file, $3 the user's script, and $4 is not empty in an image.
+# The agent puts more settings before this text; see build_settings.rs.
 # The file `resolution` has lines of `pip NAME==VERSION` and `conda NAME==VERSION`. The first node writes it, and the others get it.
 set -e
 exec 2>&1
@@ -26,6 +27,70 @@ missing() {
     echo "berth: this node lacks $1: install it, or set env.PATH"
     # EX_UNAVAILABLE: another node may have it.
     exit 69
+}
+
+# A build sees no GPU, so extensions and Conda are told of the node's. The job's own variables come first.
+describe_gpus() {
+    [ -n "$for_gpus" ] || return 0
+    [ -z "$cuda_version" ] || export CONDA_OVERRIDE_CUDA="${CONDA_OVERRIDE_CUDA-$cuda_version}"
+    # PyTorch looks for the toolkit in this order.
+    toolkit=${CUDA_HOME:-$CUDA_PATH}
+    nvcc=$(command -v "${toolkit:+$toolkit/bin/}nvcc" || { [ -z "$toolkit" ] && command -v /usr/local/cuda/bin/nvcc; }) || true
+    supported=$("${nvcc:-false}" --list-gpu-arch 2> /dev/null | sed -n 's/^compute_\([0-9]*\)$/\1/p' | sort -n)
+    torch_archs= cmake_archs=
+    for arch in $cuda_archs; do
+        # An older toolkit can still emit PTX, which the driver compiles for a newer GPU.
+        usable=$arch
+        for known in $supported; do [ "$known" -gt "$arch" ] || usable=$known; done
+        torch_archs="${torch_archs:+$torch_archs;}${usable%?}.${usable#"${usable%?}"}"
+        [ "$usable" = "$arch" ] || torch_archs=$torch_archs+PTX
+        cmake_archs="${cmake_archs:+$cmake_archs;}$usable"
+    done
+    if [ -n "$cuda_archs" ]; then
+        export TORCH_CUDA_ARCH_LIST="${TORCH_CUDA_ARCH_LIST-$torch_archs}" CUDAARCHS="${CUDAARCHS-$cmake_archs}"
+    fi
+    # Without a compiler, FORCE_CUDA would fail the packages that can do without. `$1` says that Conda will install one.
+    if [ -n "$nvcc$1" ] && [ -n "$cuda_archs$cuda_version" ]; then
+        export FORCE_CUDA="${FORCE_CUDA-1}" MAX_JOBS="${MAX_JOBS-$cuda_jobs}" NVCC_THREADS="${NVCC_THREADS-1}"
+        build_key="$build_key FORCE_CUDA=$FORCE_CUDA $TORCH_CUDA_ARCH_LIST"
+    else
+        export MAX_JOBS="${MAX_JOBS-$cpp_jobs}"
+    fi
+}
+
+# link_cache DIRECTORY BUILT prints a cache that shares the downloads of that one, but not the wheels in its entry BUILT.
+link_cache() {
+    own=$1/berth-$(printf %s "$build_key" | cksum | cut -d' ' -f1)
+    mkdir -p "$own" || return
+    for entry in "$1"/*-v[0-9]* "$1"/http "$1"/berth-*/*-v[0-9]*; do
+        case ${entry##*/} in $2) continue ;; esac
+        [ ! -d "$entry" ] || [ -e "$own/${entry##*/}" ] || ln -sfn "$(realpath "$entry")" "$own/${entry##*/}" || true
+    done
+    echo "$own"
+}
+
+# uv and pip reuse a wheel that they have compiled, whatever the variables were then.
+separate_caches() {
+    [ -n "$build_key" ] || return 0
+    if has uv && shared=$(uv cache dir 2> /dev/null) && own=$(link_cache "$(realpath -m "$shared")" 'sdists-*'); then
+        export UV_CACHE_DIR="$own"
+    fi
+    shared=$(python3 -m pip cache dir 2> /dev/null) || shared=${PIP_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/pip}
+    if own=$(link_cache "$shared" wheels); then export PIP_CACHE_DIR="$own"; else export PIP_NO_CACHE_DIR=1; fi
+}
+
+# Runs a step in a subshell. If the job's packages compile, what their build backends print is kept for the check.
+run_step() {
+    if [ -z "$compiled_dirs" ]; then
+        ("$@")
+        return
+    fi
+    {
+        set +e
+        (set -e; export RUST_LOG=uv_build_frontend=debug PIP_VERBOSE=1; "$@") 2>&1
+        echo $? > "$root/status"
+    } | tee -a "$root/compile.log"
+    return "$(cat "$root/status")"
 }
 
 pins() { [ ! -f "$root/resolution" ] || sed -n "s/^$1 //p" "$root/resolution"; }
@@ -74,15 +139,24 @@ pip_versions() {
     done | sed 's/\(.*\)-/pip \1==/' | sort -u
 }
 
+uv_sync() { (unset UV_FROZEN; uv sync --locked --inexact "$@"); }
+
 install_uv() {
     has uv || missing uv
     cd "${file%/*}"
     editable=$(awk -F'"' '/^name = /{name=$2} /^source = [{] editable/{print "--no-install-package=" name}' uv.lock)
-    uv sync --locked $editable
-    # Only the outline of an editable package is here, which not every build backend accepts.
-    if [ -n "$editable" ] && ! uv sync --locked; then
-        echo "berth: your own packages can be imported, but lack their commands and metadata; add their files to setup.inputs"
+    sync_requested $editable
+    if ! check_requested $editable; then
+        echo "berth: the job's uv commands need different versions of a package; submit them as separate jobs"
+        exit 1
     fi
+    if [ -z "$editable" ] || sync_requested; then return; fi
+    if [ -n "$compiled_dirs" ] && [ -z "$allow_fallback" ]; then
+        echo "berth: your own packages cannot be built; if a file is missing, add it to setup.inputs"
+        exit 1
+    fi
+    # Only the outline of a pure Python package is here, which not every build backend accepts.
+    echo "berth: your own packages can be imported, but lack their commands and metadata; add their files to setup.inputs"
 }
 
 install_pip() {
@@ -107,9 +181,53 @@ install_conda() {
     { ls "$prefix/conda-meta" | sed -n 's/\(.*\)-\(.*\)-.*\.json$/conda \1==\2/p'; pip_versions; } > "$root/resolved"
 }
 
+run_script() {
+    if [ "$manager" = conda ]; then export CONDA_PREFIX="$prefix"; else export VIRTUAL_ENV="$prefix"; fi
+    # Another pip would install outside the environment.
+    [ -x "$prefix/bin/pip" ] || export PIP_PYTHON="$python"
+    export PATH="$prefix/bin:$PATH"
+    describe_gpus
+    separate_caches
+    if has bash; then bash -eo pipefail -c "$script"; else sh -ec "$script"; fi
+    # The script's own `uv sync` removes what only the command asks for.
+    case $script in *"uv sync"*)
+        if [ -n "$uv_root" ]; then cd "$uv_root" && sync_requested; fi
+    esac
+}
+
+install_file() {
+    brings_nvcc=
+    if [ "$manager" = conda ] && grep -qE '^ *- *([a-z0-9/.-]*::)?(cuda|cuda-(nvcc|toolkit|compiler)|cudatoolkit-dev)([ =<>]|$)' "$file"; then
+        brings_nvcc=1
+    fi
+    describe_gpus "$brings_nvcc"
+    separate_caches
+    "install_$manager"
+}
+
+finish_extensions() {
+    describe_gpus
+    printf '%s\n' "$compiled_dirs" | while read -r dir; do
+        # An editable package of meson-python compiles at each import, with tools that are gone by then.
+        if grep -qsF "'$dir/build/" "$prefix"/lib/python*/site-packages/_*_editable_loader.py; then
+            run_pip install --no-deps --force-reinstall "$dir"
+        fi
+    done
+    if [ -n "$for_gpus" ] && [ -z "$nvcc" ]; then export BERTH_LACKS_NVCC=1; fi
+    "$python" -I -c "$extension_check" "$root" "$inputs" "$compiled_dirs" "$for_gpus" "$allow_fallback"
+}
+
+# A script that runs uv itself has decided what is installed.
+guard_uv() {
+    case $script in *"uv sync"* | *"uv pip uninstall"*) return ;; esac
+    [ "$manager" = uv ] && [ ! -e "$prefix/bin/uv" ] || return 0
+    printf '#!/bin/sh\nuv="%s"\n%s' "$(command -v uv)" "$uv_guard" > "$prefix/bin/uv"
+    chmod +x "$prefix/bin/uv"
+}
+
 pins pip > "$root/constraints.txt"
 : > "$root/resolved"
-if [ -n "$manager" ]; then ("install_$manager"); else make_virtualenv; fi
+if [ -n "$manager" ]; then run_step install_file; else make_virtualenv; fi
 [ -f "$root/resolution" ] || mv "$root/resolved" "$root/resolution"
 mkdir -p "$prefix/bin"
 
@@ -120,10 +238,7 @@ for site in "$prefix"/lib/python*/site-packages; do
     fi
 done
 
-[ -n "$script" ] || exit 0
-if [ "$manager" = conda ]; then export CONDA_PREFIX="$prefix"; else export VIRTUAL_ENV="$prefix"; fi
-# Another pip would install outside the environment.
-[ -x "$prefix/bin/pip" ] || export PIP_PYTHON="$python"
-export PATH="$prefix/bin:$PATH"
-if has bash; then exec bash -eo pipefail -c "$script"; fi
-exec sh -ec "$script"
+if [ -n "$script" ]; then run_step run_script; fi
+if [ -n "$compiled_dirs" ] && [ -x "$python" ]; then finish_extensions; fi
+guard_uv
+rm -f "$root/compile.log" "$root/status"

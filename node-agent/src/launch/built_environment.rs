@@ -2,21 +2,24 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 use berth_agent_core::{PrepareError, is_build};
 use berth_agent_protocol::LaunchTask;
-use berth_types::builds::{BuildRecipe, PackageManager};
+use berth_types::builds::{BuildRecipe, PackageManager, normalise_path};
 
+use super::build_settings::{self, BuildHost};
 use super::prepare::TaskPreparer;
+use crate::cache::UNPACKED_DIR;
 use crate::impersonate::{as_account, open_regular};
 use crate::task::manifest::TaskManifest;
 
 const BUILD_SCRIPT: &str = include_str!("build.sh");
 /// The build script's exit code if the node lacks a tool.
 pub(crate) const EXIT_MISSING_TOOL: i32 = 69;
+const MAX_PRODUCT_LIST_BYTES: u64 = 1 << 20;
 const MAX_CONDA_STATE_BYTES: u64 = 64 << 10;
 
 pub(crate) fn recipe_of(launch: &LaunchTask) -> Option<&BuildRecipe> {
@@ -24,7 +27,12 @@ pub(crate) fn recipe_of(launch: &LaunchTask) -> Option<&BuildRecipe> {
 }
 
 /// Completes the launch of a build whose archive is unpacked in `inputs`.
-pub(crate) fn build_launch(launch: &LaunchTask, recipe: &BuildRecipe, inputs: &Path) -> LaunchTask {
+pub(crate) fn build_launch(
+    launch: &LaunchTask,
+    recipe: &BuildRecipe,
+    inputs: &Path,
+    host: &BuildHost,
+) -> LaunchTask {
     let copy_of = |path: &str| inputs.join(recipe.in_archive(path)).display().to_string();
     let manager = match recipe.package_manager() {
         Some(PackageManager::Uv) => "uv",
@@ -35,10 +43,11 @@ pub(crate) fn build_launch(launch: &LaunchTask, recipe: &BuildRecipe, inputs: &P
     let has_image = launch.setup.iter().any(|setup| setup.image.is_some());
     let in_image = if has_image { "1" } else { "" };
     let file = copy_of(&recipe.file);
+    let script = build_settings::shell_text(recipe, inputs, host) + BUILD_SCRIPT;
     let command = [
         "/bin/sh",
         "-c",
-        BUILD_SCRIPT,
+        &script,
         "setup",
         manager,
         &file,
@@ -135,8 +144,47 @@ impl TaskPreparer {
             .map(|dir| work_dir.join(dir).display().to_string());
         let sources = Vec::from_iter(sources).join(":");
         manifest.env.insert("BERTH_SETUP_SOURCES".into(), sources);
-        self.cache.lend_environment(id, &launch.user, task_mount)
+        self.cache.lend_environment(id, &launch.user, task_mount)?;
+        let upload = launch.setup.iter().find_map(|setup| setup.upload.as_ref());
+        if let Some(upload) = upload.filter(|_| !recipe.compiled_dirs.is_empty()) {
+            let link = || link_products(recipe, &dir, Path::new(&upload.directory), work_dir);
+            let linked = as_account(manifest.account(), link).flatten();
+            linked
+                .map_err(|error| PrepareError::node_error(error).with_subject("its extensions"))?;
+        }
+        Ok(())
     }
+}
+
+/// Links what a build has compiled into the unpacked copy of `uploaded`, for packages that look beside their own files.
+fn link_products(
+    recipe: &BuildRecipe,
+    environment: &Path,
+    uploaded: &Path,
+    work_dir: &Path,
+) -> io::Result<()> {
+    let Ok(list) = open_regular(&environment.join("products")) else {
+        return Ok(());
+    };
+    for product in io::read_to_string(list.take(MAX_PRODUCT_LIST_BYTES))?.lines() {
+        let original = normalise_path(&Path::new(&recipe.archive.directory).join(product));
+        let Ok(relative) = original.strip_prefix(normalise_path(uploaded)) else {
+            continue;
+        };
+        let link = work_dir.join(relative);
+        // A library in the upload was compiled on the submitter's machine, but its Python files are the job's own.
+        let is_stale = link.symlink_metadata().is_ok_and(|found| found.is_file());
+        if is_stale && !product.ends_with(".py") {
+            let _ = std::fs::remove_file(&link);
+        }
+        std::fs::create_dir_all(link.parent().unwrap_or(work_dir))?;
+        match std::os::unix::fs::symlink(environment.join(UNPACKED_DIR).join(product), link) {
+            // Another task has made the link.
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 /// Cuts off the advice that pip prints after the cause of a failure.

@@ -9,6 +9,7 @@
 
 pub(crate) mod accounts;
 mod bash;
+pub(crate) mod build_settings;
 pub(crate) mod built_environment;
 pub(crate) mod container;
 pub(crate) mod cpu_affinity;
@@ -20,6 +21,7 @@ pub(crate) mod plan;
 pub(crate) mod prepare;
 pub(crate) mod program;
 pub(crate) mod python;
+mod results_origin;
 mod setup;
 pub(crate) mod shebang;
 pub(crate) mod slurm;

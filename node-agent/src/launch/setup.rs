@@ -11,7 +11,7 @@ use crate::impersonate::as_account;
 use crate::launch::accounts::uid_and_gid;
 use crate::launch::container::{self, ContainerSpec};
 use crate::launch::prepare::{TaskPreparer, check_access, directory_error};
-use crate::launch::{job_certificate, legacy};
+use crate::launch::{job_certificate, legacy, results_origin};
 use crate::task::manifest::TaskManifest;
 use crate::task::{directories, mounts, output};
 
@@ -46,6 +46,9 @@ impl TaskPreparer {
         output::redirect(launch, setup, Path::new(&output_base), manifest)?;
 
         manifest.download.clone_from(&setup.download);
+        if !setup.download.is_empty() {
+            manifest.results_origin = results_origin::find(&self.layout, launch, manifest);
+        }
         if setup.datasets.is_empty() && setup.image.is_none() && setup.build.is_none() {
             return Ok(());
         }

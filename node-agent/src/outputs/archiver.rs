@@ -18,6 +18,7 @@ use super::progress::ByteCounter;
 use super::{MAX_RETRY_PAUSE, lock, pack};
 use crate::layout::DataLayout;
 use crate::task::logs::LogWriters;
+use crate::task::manifest::TaskManifest;
 
 /// Of the marker beside an archived task's directory.
 pub(crate) const SAVED_EXTENSION: &str = "saved";
@@ -49,6 +50,8 @@ struct ArchiveQueue {
     paused_until: Option<Instant>,
     /// The drain for which the disk was last scanned.
     flushed_drain_ms: Option<u64>,
+    /// The attempts with `download` patterns that were not archived at that scan, and have not been since.
+    unsaved_results: BTreeSet<TaskKey>,
     error: String,
 }
 
@@ -108,6 +111,7 @@ impl ArchiveQueue {
             queued.pause = MAX_RETRY_PAUSE.min(queued.pause * 2);
         } else if !queued.has_changed {
             self.unsaved.remove(&attempt);
+            self.unsaved_results.remove(&attempt);
             if self.unsaved.is_empty() {
                 self.error.clear();
             }
@@ -183,6 +187,7 @@ impl OutputArchiver {
             jobs_left: is_counted.then_some(jobs.len() as u64),
             bytes: self.written.get(),
             error: queue.error.clone(),
+            has_results: (queue.running_scans == 0).then(|| !queue.unsaved_results.is_empty()),
             ..OutputProgress::default()
         }
     }
@@ -204,12 +209,22 @@ impl OutputArchiver {
         queue.running_scans += 1;
         let archiver = Arc::clone(self);
         crate::blocking::spawn(move || {
+            let mut with_results = Vec::new();
             for key in pack::tasks_on_disk(&archiver.layout) {
                 if !archiver.marker(key).exists() {
                     archiver.add(key);
+                    let manifest = TaskManifest::load(&archiver.layout, key);
+                    if manifest.is_ok_and(|manifest| !manifest.download.is_empty()) {
+                        with_results.push(attempt_of(key));
+                    }
                 }
             }
-            lock(&archiver.queue).running_scans -= 1;
+            let mut queue = lock(&archiver.queue);
+            if queue.target.is_some() && !queue.has_overflowed {
+                with_results.retain(|attempt| queue.unsaved.contains_key(attempt));
+            }
+            queue.unsaved_results = with_results.into_iter().collect();
+            queue.running_scans -= 1;
         });
     }
 

@@ -37,6 +37,9 @@ pub(crate) struct TaskManifest {
     pub(crate) env: BTreeMap<String, String>,
     /// Patterns of the files that `berth fetch` returns.
     pub(crate) download: Vec<String>,
+    /// `None` without `download`, and for a task of an agent before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) results_origin: Option<berth_types::outputs::ResultsOrigin>,
     pub(crate) container: Option<ContainerSpec>,
     pub(crate) input: Option<InputStep>,
     /// Recipients of the signal sent before the time limit. Set only for batch jobs.

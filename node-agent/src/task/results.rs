@@ -95,6 +95,7 @@ pub(crate) fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Res
         });
 
     let mut archive = tar::Builder::new(out);
+    let mut needs_member = append_origin(&mut archive, manifest)?;
     let mut errors = Vec::new();
     for entry in walk.build() {
         match entry {
@@ -105,8 +106,11 @@ pub(crate) fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Res
                 let name = entry.path().strip_prefix(&root).map_err(io::Error::other)?;
                 let with_name = |error| format!("{}: {error}", name.display());
                 match open_regular(entry.path()) {
-                    Ok(file) => append_file(&mut archive, file, name)
-                        .map_err(|e| io::Error::other(with_name(e)))?,
+                    Ok(file) => {
+                        append_file(&mut archive, file, name)
+                            .map_err(|e| io::Error::other(with_name(e)))?;
+                        needs_member = false;
+                    }
                     Err(error) => errors.push(with_name(error)),
                 }
             }
@@ -118,6 +122,10 @@ pub(crate) fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Res
             _ => {}
         }
     }
+    if needs_member {
+        // Python's tarfile rejects a PAX header that no member follows.
+        append_special(&mut archive, tar::EntryType::Directory, ".", "")?;
+    }
     archive.into_inner()?.flush()?;
 
     match errors.as_slice() {
@@ -128,6 +136,42 @@ pub(crate) fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Res
             more.len()
         ))),
     }
+}
+
+/// Returns whether the task's origin is known. It is flushed, since `berth job` reads nothing else.
+fn append_origin(
+    archive: &mut tar::Builder<impl Write>,
+    manifest: &TaskManifest,
+) -> io::Result<bool> {
+    let Some(origin) = &manifest.results_origin else {
+        return Ok(false);
+    };
+    // A record begins with its own length.
+    let rest = format!(" comment={}\n", origin.to_comment());
+    let digits = |length: usize| length.to_string().len();
+    let length = rest.len() + digits(rest.len() + digits(rest.len()));
+    let record = format!("{length}{rest}");
+    append_special(
+        archive,
+        tar::EntryType::XGlobalHeader,
+        "pax_global_header",
+        &record,
+    )?;
+    archive.get_mut().flush()?;
+    Ok(true)
+}
+
+fn append_special(
+    archive: &mut tar::Builder<impl Write>,
+    kind: tar::EntryType,
+    name: &str,
+    content: &str,
+) -> io::Result<()> {
+    let mut header = tar::Header::new_ustar();
+    header.set_entry_type(kind);
+    header.set_mode(0o755);
+    header.set_size(content.len() as u64);
+    archive.append_data(&mut header, name, content.as_bytes())
 }
 
 fn error_path(error: &ignore::Error) -> Option<&Path> {

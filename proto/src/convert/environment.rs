@@ -1,7 +1,7 @@
 //! Conversions for a job's environment: output files, uploads, datasets, secrets, image and Unix account.
 
 use berth_agent_protocol::{BuildOrder, BuildReport};
-use berth_types::builds::{BuildFailure, BuildRecipe, BuildResult};
+use berth_types::builds::{BuildFailure, BuildRecipe, BuildRequest, BuildResult, UvSync};
 use berth_types::{
     BindMount, ContainerImage, DirectoryUpload, JobEnvironment, SecretValue, TaskSecret,
     UnixAccount,
@@ -26,10 +26,15 @@ convert! {
 
 convert! {
     BuildRecipe: From<v1::BuildRecipe> {
-        directory, file, script, inputs, timeout_ms, source_dirs,
+        directory, file, script, inputs, timeout_ms, source_dirs, env_names, allow_fallback,
+        compiled_dirs, read_variables, uv_commands, build_request,
         archive: or_default,
     }
 }
+
+convert! { BuildRequest: From<v1::BuildRequest> { syncs, variables, for_gpus } }
+
+convert! { UvSync: From<v1::UvSync> { directory, options } }
 
 convert! { BuildOrder: TryFrom<v1::BuildOrder> { environment, launch: required, resolution } }
 

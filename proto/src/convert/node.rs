@@ -38,6 +38,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_object_store: spec.admission.capabilities.object_store,
             takes_s3_datasets: spec.admission.capabilities.s3_datasets,
             takes_builds: spec.admission.capabilities.builds,
+            takes_build_requests: spec.admission.capabilities.build_requests,
             only_pods: spec.admission.only_pods,
             spot: spec.admission.spot,
             exclusive_gpus: spec.admission.exclusive_gpus,
@@ -91,6 +92,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                     object_store: wire.takes_object_store,
                     s3_datasets: wire.takes_s3_datasets,
                     builds: wire.takes_builds,
+                    build_requests: wire.takes_build_requests,
                 },
             },
         };

@@ -64,7 +64,7 @@ convert! { OutputOrder: From<v1::OutputOrder> { node, drained_ms, address, holde
 
 convert! {
     OutputProgress: TryFrom<v1::OutputProgress> |value, wire| {
-        node, drained_ms, jobs_left, bytes,
+        node, drained_ms, jobs_left, bytes, has_results,
         error = bounded_text(wire.error, "error")?,
     }
 }

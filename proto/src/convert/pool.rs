@@ -31,7 +31,7 @@ convert! {
 convert! {
     PoolSpec: TryFrom<v1::PoolSpec> |value, wire| {
         provider, launch_template, instance_types, subnets, zones, capacity_types, price_micros,
-        spending_limit, min_nodes, max_nodes,
+        spending_limit, min_nodes, max_nodes, unsaved_results_budget_micros,
         boot_ms: or(Self::default().boot_ms),
         labels,
         shape: or_default,

@@ -31,6 +31,9 @@ pub struct AgentCapabilities {
     /// Builds of environments.
     #[serde(default)]
     pub builds: bool,
+    /// Builds follow a [`BuildRequest`](crate::builds::BuildRequest), and check compiled packages.
+    #[serde(default)]
+    pub build_requests: bool,
 }
 
 /// Describes which jobs a node accepts.
@@ -142,6 +145,8 @@ impl NodeAdmission {
             Some("the agent is too old for output files, uploads, secrets, datasets and images")
         } else if required.builds && !supported.builds {
             Some("the agent is too old for `setup`")
+        } else if required.build_requests && !supported.build_requests {
+            Some("the agent is too old for a `setup` with uv's options or compiled packages")
         } else if required.images && !supported.images {
             Some("no container runtime is installed (Apptainer, podman or enroot)")
         } else if required.datasets && !supported.datasets {

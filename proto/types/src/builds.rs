@@ -1,5 +1,6 @@
 //! Environments that nodes build for jobs: the job file's `setup`.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,44 @@ pub struct BuildRecipe {
     pub archive: DirectoryUpload,
     /// Where tasks import editable packages from. A relative path starts at their working directory.
     pub source_dirs: Vec<String>,
+    /// Further names in the job's `env` whose values identify the environment.
+    #[serde(default)]
+    pub env_names: Vec<String>,
+    /// The build succeeds although an extension in `compiled_dirs` was not compiled.
+    #[serde(default)]
+    pub allow_fallback: bool,
+    /// The local packages that compile something.
+    #[serde(default)]
+    pub compiled_dirs: Vec<String>,
+    /// The names of the variables that the archive's build files may read.
+    #[serde(default)]
+    pub read_variables: Vec<String>,
+    /// The lines that run uv in the shell scripts that the job's commands name.
+    #[serde(default)]
+    pub uv_commands: Vec<String>,
+    /// Set by the leader. `None` for jobs from before 0.6.0.
+    #[serde(default)]
+    pub build_request: Option<BuildRequest>,
+}
+
+/// What a job's commands, variables and resources ask of its build. All of it is part of the environment's identity.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildRequest {
+    /// What to install from `uv.lock`, in order; uv's defaults if empty.
+    pub syncs: Vec<UvSync>,
+    /// The variables that may change what is built. Placeholders of the job are not expanded.
+    pub variables: BTreeMap<String, String>,
+    /// The job has GPUs, so the build is told of the node's.
+    pub for_gpus: bool,
+}
+
+/// One run of `uv sync`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UvSync {
+    /// Where uv looks for the project, relative to the directory of `uv.lock`.
+    pub directory: String,
+    /// Options such as `--extra=fast`.
+    pub options: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,10 +96,29 @@ impl BuildRecipe {
         }
     }
 
+    /// The directory of `uv.lock`, or else the one in which a script would look for it.
+    pub fn uv_root(&self) -> &Path {
+        match (self.package_manager(), Path::new(&self.file).parent()) {
+            (Some(PackageManager::Uv), Some(parent)) => parent,
+            _ => Path::new(&self.directory),
+        }
+    }
+
     /// True if the first build chooses versions, which the others must get.
     pub fn needs_resolution(&self) -> bool {
         self.package_manager()
             .is_some_and(|manager| manager != PackageManager::Uv)
+    }
+
+    pub(crate) fn needs_release_0_6(&self) -> bool {
+        self.build_request.is_some() || self.allow_fallback || !self.env_names.is_empty()
+    }
+
+    /// True if an agent of 0.5.0 would silently build less than the job asks for.
+    pub(crate) fn needs_current_agent(&self) -> bool {
+        self.build_request
+            .as_ref()
+            .is_some_and(|request| !request.syncs.is_empty() || !self.compiled_dirs.is_empty())
     }
 
     /// Returns one of the recipe's paths relative to the archive's root.
@@ -87,6 +145,10 @@ impl BuildRecipe {
         }
         if self.script.contains('\0') {
             errors.reject("setup.script", "it has a NUL character", "remove it");
+        }
+        if let Some(name) = self.env_names.iter().find(|name| name.contains('=')) {
+            let problem = format!("`{:.64}` is no name", name.escape_debug().to_string());
+            errors.reject("setup.env", problem, "give its value in the job's `env`");
         }
         if !(1_000..=MAX_TIMEOUT_MS).contains(&self.timeout_ms) {
             errors.reject("setup.timeout", "out of range", "from 1s to 24h");

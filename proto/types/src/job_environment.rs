@@ -70,6 +70,7 @@ impl JobEnvironment {
             files: *self != only_account,
             images: self.image.is_some(),
             builds: self.build.is_some(),
+            build_requests: self.build.iter().any(BuildRecipe::needs_current_agent),
             datasets: !self.datasets.is_empty(),
             ..AgentCapabilities::default()
         }
@@ -105,6 +106,8 @@ impl JobEnvironment {
                 &build.archive.directory,
             ]);
             texts.extend(build.inputs.iter().chain(&build.source_dirs));
+            texts.extend(build.env_names.iter().chain(&build.compiled_dirs));
+            texts.extend(build.read_variables.iter().chain(&build.uv_commands));
         }
         texts.into_iter().map(String::len).sum()
     }

@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::builds::BuildRecipe;
 use crate::cluster_version::{
-    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE, RULES_SINCE, SETUP_SINCE,
+    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, RELEASE_0_6, REQUESTS_SINCE, RULES_SINCE,
+    SETUP_SINCE,
 };
 use crate::job::STEP_PLACEHOLDER;
 use crate::pods::JobPods;
@@ -84,7 +86,12 @@ impl JobSpec {
 
     /// The first cluster version that supports everything in this spec. Older masters would ignore the newer settings.
     pub fn min_cluster_version(&self) -> u32 {
-        if self.has_slices()
+        if self
+            .build_recipe()
+            .is_some_and(BuildRecipe::needs_release_0_6)
+        {
+            RELEASE_0_6
+        } else if self.has_slices()
             || self.build_recipe().is_some()
             || self.needs_checkpoint_store()
             || self.spot

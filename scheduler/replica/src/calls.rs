@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use berth_api::{Request, Response};
+use berth_state::command::config_since;
 use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::PodTransition;
 use berth_types::{ApiError, CertificateGrant, ErrorKind, MasterId};
@@ -316,7 +317,7 @@ fn min_cluster_version(request: &Request) -> u32 {
         Request::ChangePolicy { change, .. } if change.min_cluster_version() >= RELEASE_0_3 => {
             change.min_cluster_version()
         }
-        Request::ApplyConfig { config, .. } if !config.pools.is_empty() => RELEASE_0_5,
+        Request::ApplyConfig { config, .. } if !config.pools.is_empty() => config_since(config),
         Request::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
         Request::RecordReplay(_)
         | Request::ChangeNode { .. }

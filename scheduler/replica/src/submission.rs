@@ -9,7 +9,7 @@ use berth_api::{AcceptedWorkflow, Request, Response};
 use berth_state::command::{Command, WorkflowSubmission};
 use berth_state::pools::GrownCluster;
 use berth_state::{Job, State, codec, query, resolve};
-use berth_types::cluster_version::{RELEASE_0_3, REQUESTS_SINCE};
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_6, REQUESTS_SINCE};
 use berth_types::{
     ApiError, JobChange, JobId, JobSpec, JobUpdate, StoreOwner, StoreUrl, ValidationError,
     WorkflowSpec,
@@ -190,6 +190,7 @@ fn admit_job(
         spec.priority = spec.priority.min(spec.base_priority());
         spec.requested = None;
     }
+    set_build_request(state, &mut spec).map_err(|errors| ("JOB_INVALID", errors))?;
     resolve::check_queues(state, &spec).map_err(|errors| ("QUEUE_REFUSES", errors))?;
     let mut spec = admit_to_first_queue(cluster, &spec)?;
     clear_unsupported_fields(&mut spec, state.cluster_version);
@@ -203,6 +204,25 @@ fn admit_job(
         Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).payload = payload;
     }
     Ok(spec)
+}
+
+/// Records what the job asks of its build, which identifies its environment.
+fn set_build_request(state: &State, spec: &mut Arc<JobSpec>) -> Result<(), Vec<ValidationError>> {
+    let Some(mut recipe) = spec.build_recipe().cloned() else {
+        return Ok(());
+    };
+    if state.cluster_version >= RELEASE_0_6 {
+        let is_new_cluster = state.initial_version >= RELEASE_0_6;
+        let request = berth_template::build_request(spec, &recipe, is_new_cluster)?;
+        recipe.build_request = Some(request);
+    } else {
+        // Older masters would drop these.
+        recipe.compiled_dirs.clear();
+        recipe.read_variables.clear();
+        recipe.uv_commands.clear();
+    }
+    Arc::make_mut(Arc::make_mut(spec).setup.get_or_insert_default()).build = Some(recipe);
+    Ok(())
 }
 
 /// Clears the fields that older masters would drop.

@@ -61,10 +61,15 @@ pub(crate) async fn logs(
                 node: node.0,
                 node_name,
                 live,
+                departed: whereabouts.departure.is_some(),
+                copy: None,
             };
             (source, *whereabouts)
         }
-        Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
+        Ok(ApiResponse::Error(error)) | Err(error) => {
+            let forgotten = saved::forgotten_attempt(shared, request, &error).await?;
+            return forgotten.ok_or_else(|| to_status(&error));
+        }
         Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
     };
     convert::decode_log_stream(request.stream)?;
@@ -72,19 +77,26 @@ pub(crate) async fn logs(
         shared: shared.clone(),
         source: source.clone(),
         request,
-        whereabouts,
+        whereabouts: whereabouts.clone(),
     };
+    if request.prefer_saved {
+        return Ok(saved().open_any_copy().await);
+    }
     let rest: ChunkStream = match LogRelay::open(shared, &source.node_name, &source, &request) {
-        Ok(relay) if source.live => relay.into_stream(),
+        Ok(relay) if source.live && !source.departed => relay.into_stream(),
         // Inside the stream, since a node may search long for results.
         Ok(relay) => Box::pin(stream::once(saved().unless_relayed(relay)).try_flatten()),
         Err(error) => saved().open(error).await?,
     };
+    Ok(with_source(source, rest))
+}
+
+fn with_source(source: v1::LogSource, rest: ChunkStream) -> ChunkStream {
     let first = v1::LogChunk {
         source: Some(source),
         ..v1::LogChunk::default()
     };
-    Ok(Box::pin(stream::iter([Ok(first)]).chain(rest)))
+    Box::pin(stream::iter([Ok(first)]).chain(rest))
 }
 
 fn task_key(source: &v1::LogSource, request: &v1::LogsRequest) -> TaskKey {

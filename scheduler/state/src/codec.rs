@@ -240,6 +240,13 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "build",
     "builds",
     "environment_id",
+    "env_names",
+    "allow_fallback",
+    "compiled_dirs",
+    "read_variables",
+    "uv_commands",
+    "build_request",
+    "build_requests",
 ];
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same

@@ -492,9 +492,13 @@ pub enum StragglerEvent {
     Hung,
 }
 
-fn config_since(config: &SiteConfig) -> u32 {
+/// The first cluster version that supports all of a site's configuration.
+pub fn config_since(config: &SiteConfig) -> u32 {
     let limits = || config.queues.values().map(|queue| &queue.limits);
-    if limits().any(|limits| limits.end_hung_jobs.is_some()) {
+    let mut pools = config.pools.values();
+    if pools.any(|pool| pool.unsaved_results_budget_micros.is_some()) {
+        RELEASE_0_6
+    } else if limits().any(|limits| limits.end_hung_jobs.is_some()) {
         HANGS_SINCE
     } else if !config.pools.is_empty() || limits().any(|limits| limits.needs_release_0_5()) {
         RELEASE_0_5

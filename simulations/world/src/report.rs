@@ -113,11 +113,13 @@ pub enum CloudCase {
     PoolPaused,
     /// Running nodes were about to use up the spending limit. Counted once per run.
     LimitReached,
+    /// The site's store refused a drained node's results, and a permanent node took them.
+    ResultsMoved,
 }
 
 impl CloudCase {
     /// All cases with their names, in declaration order.
-    pub const ALL: [(&'static str, Self); 26] = [
+    pub const ALL: [(&'static str, Self); 27] = [
         ("launch", Self::Launch),
         ("gang_launch", Self::GangLaunch),
         ("spot_task", Self::SpotTask),
@@ -144,6 +146,7 @@ impl CloudCase {
         ("pool_removed", Self::PoolRemoved),
         ("pool_paused", Self::PoolPaused),
         ("limit_reached", Self::LimitReached),
+        ("results_moved", Self::ResultsMoved),
     ];
 
     pub fn name(self) -> &'static str {

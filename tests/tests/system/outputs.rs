@@ -97,6 +97,51 @@ async fn loss_is_announced_and_admitted_without_a_destination() {
 }
 
 #[tokio::test]
+async fn fetch_delivers_the_results_of_each_instance_of_a_name() {
+    let mut cluster = prepare_pool(1).await;
+    cluster.start_all().await.unwrap();
+    let steps = "run_on_two_instances; berth fetch $parts --to results; ls results/part-{1,2}.bin
+        lose_pool; test \"$(results_of $parts)\" = 'saved saved'; says 'saved on node' berth job $parts";
+    run(&cluster, steps).await;
+}
+
+#[tokio::test]
+async fn fetch_delivers_the_rest_and_fails_if_an_instance_is_lost() {
+    let mut cluster = prepare_pool(0).await;
+    configure(&cluster.masters[&1].config, "save_pool_outputs = false").unwrap();
+    cluster.start_all().await.unwrap();
+    // The pool keeps its second instance for another job.
+    let steps = "run_on_two_instances; submit busy 'command = \"sleep 600\"'
+        if berth fetch $parts --to results 2> errors; then false; fi
+        grep 'attempt 1 is missing.*terminated' errors; ls results/part-2.bin
+        test \"$(results_of $parts)\" = 'unsaved lost'";
+    run(&cluster, steps).await;
+}
+
+#[tokio::test]
+async fn attempts_that_have_left_the_record_are_found_on_their_disk_and_in_the_store() {
+    let mut cluster = prepare(1, 2, "fifo").await;
+    add_directory_store(&cluster);
+    cluster.start_all().await.unwrap();
+    let steps = "run_many_attempts; berth fetch $many --to results; ls results/part-{1,18}.bin
+        eventually has_saved 18; test \"$(results_of $many)\" = saved
+        says 'begun 1' berth logs $many --attempt 1";
+    run(&cluster, steps).await;
+}
+
+#[tokio::test]
+async fn permanent_node_takes_over_while_the_store_fails() {
+    let mut cluster = prepare_pool(1).await;
+    add_directory_store(&cluster);
+    // Not even root can create a directory in a file.
+    std::fs::write(cluster.dir().join("store/outputs"), "").unwrap();
+    cluster.start_all().await.unwrap();
+    let steps = "mkdir code; submit model 'command = \"touch model.bin\"'; berth wait $(<model.id); lose_pool
+        berth fetch $(<model.id) --to results; ls results/model.bin; says 'saved on node' berth job $(<model.id)";
+    run(&cluster, steps).await;
+}
+
+#[tokio::test]
 async fn permanent_node_takes_nothing_if_saving_is_off() {
     let mut cluster = prepare_pool(1).await;
     configure(&cluster.masters[&1].config, "save_pool_outputs = false").unwrap();

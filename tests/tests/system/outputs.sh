@@ -79,6 +79,35 @@ check_jobs() {
     says weights cat "results/${array}_1/model-0.bin"
 }
 
+# Each attempt writes a file of its own, on a new machine with the same name.
+run_on_two_instances() {
+    mkdir code
+    submit parts 'command = "touch part-$BERTH_ATTEMPT.bin; echo begun $BERTH_ATTEMPT; test $BERTH_ATTEMPT = 2 || sleep 600"'
+    parts=$(<parts.id)
+    eventually says 'begun 1' berth logs "$parts"
+    berth pause "$parts"
+    lose_pool
+    berth resume "$parts"
+    berth wait "$parts"
+}
+
+results_of() {
+    berth job "$1" -o json | python3 -c 'import json, sys; print(*(at["state"] for at in json.load(sys.stdin)["results"]))'
+}
+
+# More attempts than a job's record keeps, each with a file.
+run_many_attempts() {
+    mkdir code
+    submit many 'command = "touch part-$BERTH_ATTEMPT.bin; echo begun $BERTH_ATTEMPT; sleep 600"' 'grace = "1s"'
+    many=$(<many.id)
+    for attempt in $(seq 18); do
+        eventually says "begun $attempt" berth logs "$many"
+        berth pause "$many"
+        eventually says '"current_attempt": null' berth job "$many" -o json
+        test "$attempt" = 18 || berth resume "$many"
+    done
+}
+
 check_requeue() {
     berth requeue "$(<failed.id)"
     eventually says 'resumed five' berth logs $(($(<cancelled.id) + 1)) --attempt 1

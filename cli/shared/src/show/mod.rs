@@ -20,6 +20,7 @@ mod printer;
 pub mod progress;
 pub mod queue;
 pub mod ranks;
+pub mod results;
 pub mod service;
 pub mod team;
 #[cfg(test)]

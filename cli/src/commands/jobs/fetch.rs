@@ -18,27 +18,12 @@ pub(crate) async fn run(context: &CommandContext, args: &FetchArgs) -> CliResult
         rank: args.rank,
         force: args.force,
     };
-    let report_skipped = |skipped| note(&skipped_text(skipped));
+    let report_skipped = |skipped: FetchMiss| note(&skipped.to_string());
     let fetched = fetch(&client, &job, &options, report_skipped).await?;
     for text in &fetched.notes {
         note(&format!("note: {text}"));
     }
     report(context, args, &fetched)
-}
-
-pub(super) fn skipped_text(skipped: FetchMiss) -> String {
-    match skipped {
-        FetchMiss::Element(name, error) => format!("{name}: {error}"),
-        FetchMiss::Worker(rank, error) => format!("worker {rank}: {error}"),
-        FetchMiss::Differs(rank, path) => format!(
-            "worker {rank} has a different {}: fetch it with --rank {rank} --to DIRECTORY",
-            path.display()
-        ),
-        FetchMiss::Exists(path) => format!(
-            "{} already exists with different content: add --force, or --to DIRECTORY",
-            path.display()
-        ),
-    }
 }
 
 fn report(context: &CommandContext, args: &FetchArgs, fetched: &FetchSummary) -> CliResult {

@@ -16,7 +16,7 @@ use crate::failure::{CliError, CliResult};
 use crate::show::job::detail;
 use crate::show::ranks;
 use crate::show::time::now_ms;
-use crate::show::{CommandOutput, OutputFormat, cluster, job, ledger, metrics, workflow};
+use crate::show::{CommandOutput, OutputFormat, cluster, job, ledger, metrics, results, workflow};
 
 /// The default of `--limit`.
 const DEFAULT_LIMIT: u32 = 100;
@@ -292,6 +292,7 @@ pub(crate) async fn show(context: &CommandContext, id: &str, with_ledger: bool) 
     } else {
         let output = detail(&context.printer, &job, now_ms());
         let output = with_ranks(context, &client, &job, output).await;
+        let output = results::add(output, &berth_client::results::locate(&client, &job).await);
         with_cause(context, &client, &job, output).await
     };
     context.printer.print(&output)?;

@@ -44,6 +44,7 @@ pub(crate) async fn show(context: &CommandContext, args: &LogsArgs) -> CliResult
         follow: args.follow,
         tail_bytes: args.tail_bytes,
         offset: 0,
+        prefer_saved: false,
     };
     let mut sink = StdioSink {
         // With `--stderr`, that stream is the command's result, so it goes to standard output.

@@ -8,7 +8,6 @@ use berth_client::lookup::{find, is_hidden};
 use berth_job::summary::{display_id, state_name};
 use berth_types::JobView;
 
-use super::fetch::skipped_text;
 use super::outcome::exit_code;
 use crate::args::WaitArgs;
 use crate::commands::services;
@@ -91,10 +90,14 @@ async fn fetch_and_describe(client: &Client, job: &JobView, args: &WaitArgs) -> 
         };
         value["fetched_to"] = options.dest.display().to_string().into();
         let id = display_id(job);
-        let report_skipped = |skipped| note(&format!("job {id}: {}", skipped_text(skipped)));
-        if let Err(error) = fetch(client, job, &options, report_skipped).await {
+        let mut errors = Vec::new();
+        let fetched = fetch(client, job, &options, |miss| errors.push(miss.to_string())).await;
+        errors.extend(fetched.err().map(|error| error.to_string()));
+        for error in &errors {
             note(&format!("job {id}: {error}"));
-            value["fetch_error"] = error.to_string().into();
+        }
+        if !errors.is_empty() {
+            value["fetch_error"] = errors.join("; ").into();
         }
     }
     let state = state_name(job.state);

@@ -1,6 +1,7 @@
 //! Expands jobs and runs the results in real shells.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // shells are started
 
+mod builds;
 mod fields;
 mod launchers;
 mod shells;

@@ -81,9 +81,20 @@ pub(super) fn identify(
         mig: caller
             .call("nvmlDeviceGetMigMode", || device.mig_mode())?
             .map(|mode| mode.current != 0),
+        compute_capability: compute_capability(caller, &device)?,
         ..GpuIdentity::default()
     };
     Ok((device, identity))
+}
+
+fn compute_capability(
+    caller: &mut NvmlCaller,
+    device: &Device,
+) -> Result<Option<u32>, GpuUnavailable> {
+    let found = caller.call("nvmlDeviceGetCudaComputeCapability", || {
+        device.cuda_compute_capability()
+    })?;
+    Ok(found.and_then(|found| u32::try_from(10 * found.major + found.minor).ok()))
 }
 
 /// Asks the kernel module, so that one failed call does not cost a GPU its isolation.

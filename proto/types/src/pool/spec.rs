@@ -37,6 +37,9 @@ pub struct PoolSpec {
     /// Labels that the leader gives to the pool's nodes.
     pub labels: BTreeMap<String, String>,
     pub shape: ShapeOverrides,
+    /// What an idle instance may cost while its results cannot be saved.
+    #[serde(default)]
+    pub unsaved_results_budget_micros: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +82,7 @@ impl Default for PoolSpec {
             boot_ms: DEFAULT_BOOT_MS,
             labels: BTreeMap::new(),
             shape: ShapeOverrides::default(),
+            unsaved_results_budget_micros: None,
         }
     }
 }
@@ -205,6 +209,7 @@ impl InstanceShape {
             object_store: true,
             s3_datasets: true,
             builds: true,
+            build_requests: true,
         };
         node
     }

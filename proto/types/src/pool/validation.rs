@@ -177,6 +177,14 @@ impl PoolSpec {
         }
     }
 
+    fn keys_that_need_prices(&self) -> impl Iterator<Item = &'static str> {
+        let limit = self.spending_limit.map(|_| "spending_limit");
+        let budget = self.unsaved_results_budget_micros;
+        limit
+            .into_iter()
+            .chain(budget.map(|_| "unsaved_results_budget"))
+    }
+
     fn validate_prices(&self, errors: &mut Vec<ValidationError>) {
         let mut priced = self.prices.keys();
         if let Some(name) = priced.find(|name| !self.instance_types.contains(name)) {
@@ -197,15 +205,13 @@ impl PoolSpec {
                         let problem = format!("{offering} costs more than a million");
                         errors.reject(key, problem, "give the price of one node for an hour");
                     }
-                    None if self.spending_limit.is_some() => {
-                        let problem = format!("the price of {offering} is unknown");
-                        errors.reject(
-                            "spending_limit",
-                            problem,
-                            "set `prices` or `price_per_hour`",
-                        );
+                    Some(_) => {}
+                    None => {
+                        for key in self.keys_that_need_prices() {
+                            let problem = format!("the price of {offering} is unknown");
+                            errors.reject(key, problem, "set `prices` or `price_per_hour`");
+                        }
                     }
-                    _ => {}
                 }
             }
         }
@@ -235,7 +241,7 @@ mod tests {
     #[test]
     fn each_error_names_its_key() {
         type Change = fn(&mut PoolSpec);
-        let rows: [(Change, &str); 10] = [
+        let rows: [(Change, &str); 11] = [
             (|p| p.provider.clear(), "provider"),
             (|p| p.subnets.push("subnet-a".into()), "subnets"),
             (|p| p.zones.push("a".into()), "zones"),
@@ -251,6 +257,10 @@ mod tests {
             (
                 |p| p.spending_limit = Some(SpendingLimit::default()),
                 "spending_limit",
+            ),
+            (
+                |p| p.unsaved_results_budget_micros = Some(1),
+                "unsaved_results_budget",
             ),
         ];
         assert!(ec2_pool().validate("p").is_empty());

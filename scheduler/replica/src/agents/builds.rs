@@ -70,7 +70,7 @@ fn build_order(state: &State, node: &Node, id: EnvironmentId) -> Option<BuildOrd
         },
         job_name: expanded.name,
         user: spec.user.clone(),
-        env: Arc::new(expanded.env),
+        env: Arc::new(berth_template::build_env(spec, expanded.env)),
         mem_bytes: spec.groups.first()?.resources.mem_bytes,
         world_size: 1,
         local_world_size: 1,

@@ -7,7 +7,7 @@ use berth_agent_protocol::{AgentReport, CloseCause, Directive, Tombstone};
 use berth_state::codec::{self, RecordLayout};
 use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
 use berth_state::{Node, State};
-use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5};
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5, RELEASE_0_6};
 use berth_types::{
     CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
     NodeAdmission, NodeId, NodeSpec, ResourceCounts, StoreAccess, TaskKey,
@@ -150,6 +150,10 @@ fn supported_spec(mut spec: Arc<NodeSpec>, state: &State) -> Arc<NodeSpec> {
         abilities.object_store = false;
         abilities.s3_datasets = false;
         abilities.builds = false;
+    }
+    if cluster_version < RELEASE_0_6 && spec.admission.capabilities.build_requests {
+        let abilities = &mut Arc::make_mut(&mut spec).admission.capabilities;
+        abilities.build_requests = false;
     }
     if cluster_version < RELEASE_0_5 && spec.hides_gpus {
         Arc::make_mut(&mut spec).hides_gpus = false;

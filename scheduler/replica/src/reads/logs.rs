@@ -4,7 +4,7 @@ use berth_api::Response;
 use berth_state::{BuildLog, CopyRole, Job, JobKind, State};
 use berth_types::builds::BUILD_EPOCH;
 use berth_types::outputs::OutputWhereabouts;
-use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
+use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank, TaskPhase};
 
 use crate::errors::{not_found, use_kubectl_error};
 
@@ -58,13 +58,19 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         node = copy.task.placement.node;
     }
 
+    let mut whereabouts = whereabouts(state, job, epoch, node);
+    let task = current.and_then(|attempt| attempt.tasks.get(rank.0 as usize));
+    if task.is_some_and(|task| !matches!(task.phase, TaskPhase::Ended { .. })) {
+        // It may have joined the attempt on a later machine of that name.
+        whereabouts.departure = None;
+    }
     let node_name = state.name_of_node(node).unwrap_or_default().to_owned();
     Response::Logs {
         node,
         node_name,
         epoch,
         live: current.is_some(),
-        whereabouts: Box::new(whereabouts(state, job, epoch, node)),
+        whereabouts: Box::new(whereabouts),
         build_job: None,
     }
 }
@@ -98,7 +104,7 @@ fn whereabouts(state: &State, job: &Job, epoch: Epoch, node: NodeId) -> OutputWh
     holders.dedup();
     OutputWhereabouts {
         submitted_ms: job.submitted_ms,
-        departure: state.node_departure(node, ended_ms),
+        departure: state.node_departure(node, started_ms),
         holders,
     }
 }

@@ -105,6 +105,8 @@ pub(crate) struct ReplicaCluster {
     pub(crate) store_requests: Vec<StoreRequest>,
     /// The site's store for masters that restart from now on.
     pub(crate) site_store: Option<SiteStore>,
+    /// The `[[pools]]` tables of masters that are restarted from a state.
+    pub(crate) restart_pools: Vec<PoolConfig>,
     pub(crate) history: BTreeMap<JobId, FinishedJob>,
     /// Task limit announced by agents that connect from now on.
     pub(crate) max_tasks: u32,
@@ -241,6 +243,7 @@ impl ReplicaCluster {
                 proposer: 2_000 + id.0,
                 check_every,
                 site_store: self.site_store.clone(),
+                pools: self.restart_pools.clone(),
                 ..ReplicaConfig::default()
             };
             self.start_master(config, recovered);

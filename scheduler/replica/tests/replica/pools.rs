@@ -59,20 +59,24 @@ fn pool_node(name: &str) -> NodeSpec {
     spec
 }
 
+fn pool_table(min_nodes: u32) -> PoolConfig {
+    PoolConfig {
+        name: "big".to_owned(),
+        node: Arc::new(pool_node("")),
+        min_nodes,
+        max_nodes: 4,
+        boot_ms: BOOT_MS,
+        price_per_hour: 1.0,
+    }
+}
+
 impl PoolFixture {
     fn start(masters: u64, min_nodes: u32) -> Self {
         Self::with_old_masters(masters, BTreeSet::new(), min_nodes)
     }
 
     fn with_old_masters(masters: u64, old_masters: BTreeSet<MasterId>, min_nodes: u32) -> Self {
-        let pool = PoolConfig {
-            name: "big".to_owned(),
-            node: Arc::new(pool_node("")),
-            min_nodes,
-            max_nodes: 4,
-            boot_ms: BOOT_MS,
-            price_per_hour: 1.0,
-        };
+        let pool = pool_table(min_nodes);
         Self {
             cluster: ReplicaCluster::with_pools(masters, old_masters, &[pool]),
             taken_calls: 0,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Job, Node, State, persistent};
 use crate::codec::short_hash;
 
-/// Variables with these prefixes configure package managers, so they are part of an environment's identity.
+/// For a job without a `BuildRequest`, the variables with these prefixes are part of its environment's identity.
 const TOOL_PREFIXES: [&str; 4] = ["UV_", "PIP_", "CONDA_", "MAMBA_"];
 const FIRST_PAUSE_MS: u64 = 5_000;
 const MAX_PAUSE_MS: u64 = 3_600_000;
@@ -102,12 +102,19 @@ pub(crate) fn environment_id_of(spec: &JobSpec) -> Option<EnvironmentId> {
         recipe.in_archive(&recipe.file),
         recipe.script.as_str(),
     ];
-    for (name, value) in spec.env.iter() {
-        if TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            parts.extend([name.as_str(), value.as_str()]);
+    let bytes = if let Some(request) = &recipe.build_request {
+        let compiled = recipe.compiled_dirs.iter();
+        parts.extend(compiled.map(|dir| recipe.in_archive(dir)));
+        let identity = (parts, request, recipe.allow_fallback);
+        berth_codec::to_vec(RecordLayout::Growing, &identity)
+    } else {
+        for (name, value) in spec.env.iter() {
+            if TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+                parts.extend([name.as_str(), value.as_str()]);
+            }
         }
-    }
-    let bytes = berth_codec::to_vec(RecordLayout::Growing, &parts);
+        berth_codec::to_vec(RecordLayout::Growing, &parts)
+    };
     Some(EnvironmentId(short_hash(&bytes) as u64))
 }
 

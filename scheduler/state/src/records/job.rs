@@ -16,8 +16,7 @@ use super::{
     ArrayStatus, BatchStatus, CheckpointStatus, JobDelay, JobHold, ReplicaStatus, ServiceStatus,
 };
 
-/// Past attempts kept in the record; older ones are only counted.
-pub const MAX_PAST_ATTEMPTS: usize = 16;
+pub use berth_types::outputs::MAX_PAST_ATTEMPTS;
 
 /// An unfinished job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

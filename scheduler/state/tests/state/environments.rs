@@ -93,6 +93,7 @@ fn register_node(users: &[&str], has_runtime: bool) -> Command {
             object_store: false,
             s3_datasets: false,
             builds: false,
+            build_requests: false,
         },
         ..NodeAdmission::default()
     };

@@ -9,7 +9,6 @@ use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, DamagedCheckpoint, PrepareError, PreparedTask,
 };
 use berth_agent_protocol::LaunchTask;
-use berth_types::outputs::{OutputOrder, OutputProgress};
 use berth_types::{CheckpointCopyOrder, CheckpointKey, HealthCheck, Rank, TaskKey};
 
 use super::object_store::StoreEvent;
@@ -310,16 +309,6 @@ impl ChaosSim<'_> {
     /// Simulated processes do nothing but their steps.
     fn sample_processes(&mut self, machine: usize, key: TaskKey) {
         self.send_to_agent(machine, AgentInput::ProcessesSampled(key, Vec::new()));
-    }
-
-    fn save_outputs(&mut self, agent: AgentInstance, order: OutputOrder) {
-        let done = OutputProgress {
-            node: order.node,
-            drained_ms: order.drained_ms,
-            jobs_left: Some(0),
-            ..OutputProgress::default()
-        };
-        self.schedule_agent_input(agent, 0, AgentInput::OutputProgress(done));
     }
 
     fn schedule_prepared(&mut self, agent: AgentInstance, launch: Arc<LaunchTask>) {

@@ -1,9 +1,11 @@
 //! A pool of the site file on a faulty cloud: its configuration, jobs and operator.
 //!
-//! `calls` answers the leader's calls, and `instances` boots and reclaims what they have launched.
+//! `calls` answers the leader's calls, and `instances` boots and reclaims what they have launched. `outputs` saves their
+//! results.
 
 mod calls;
 mod instances;
+mod outputs;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -64,6 +66,8 @@ pub(super) struct CloudModel {
     per_mille: BTreeMap<CloudCase, u32>,
     in_flight: Vec<calls::SentCall>,
     plan_change: Option<PlanChange>,
+    /// By node and the start of its drain, whether the site's store refuses its results.
+    refused_outputs: BTreeMap<(String, u64), bool>,
     /// The number of elections at the last check.
     elections: u64,
     /// When the pool last had an instance, and when it last had a reason to.
@@ -82,6 +86,7 @@ impl CloudModel {
             per_mille: BTreeMap::new(),
             in_flight: Vec::new(),
             plan_change: None,
+            refused_outputs: BTreeMap::new(),
             elections: 0,
             occupied_ms: 0,
             needed_ms: 0,

@@ -595,3 +595,35 @@ fn failed_boot_has_the_providers_reason() {
     cloud.advance(LISTING_MS);
     assert!(cloud.cluster.event_texts("pool.boot_failed")[0].contains("InvalidKMSKey"));
 }
+
+#[test]
+fn unsaved_results_keep_their_instance_until_the_budget_is_spent_across_a_leader_change() {
+    let mut cloud = CloudFixture::start(PoolSpec {
+        unsaved_results_budget_micros: Some(1_500),
+        ..spec(0)
+    });
+    cloud.plan(request(OnDemand, 1));
+    let mut machine = node("big-0");
+    machine.admission.capabilities.object_store = true;
+    cloud.cluster.connect_as(1, machine.clone(), 1, Vec::new());
+    cloud.sessions = vec![1];
+    cloud.advance(LISTING_MS);
+    cloud.cluster.pool_targets.insert("big".to_owned(), 0);
+    // Too large to start, so it keeps rounds coming.
+    cloud.cluster.submit(gang(4));
+    cloud.advance(400_000);
+    let mut directives = cloud.cluster.take_directives(1).into_iter();
+    let order = directives.find_map(|mut directive| directive.save_outputs.pop());
+
+    cloud.cluster.change_leader();
+    cloud.cluster.connect_as(2, machine, 1, Vec::new());
+    cloud.sessions = vec![2];
+    cloud.advance(LEADER_GRACE_MS);
+    let answer = super::outputs::refusal(&order.unwrap(), true);
+    cloud.cluster.queue_events(2, answer);
+    cloud.advance(1_000_000);
+    assert_eq!(cloud.running(), 1);
+    cloud.advance(100_000);
+    assert_eq!(cloud.running(), 0);
+    assert_eq!(cloud.cluster.event_texts("node.outputs_not_saved").len(), 1);
+}

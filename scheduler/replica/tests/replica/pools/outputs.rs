@@ -1,9 +1,11 @@
 //! A pool's node is terminated only once its logs and results are saved, or given up.
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::CheckpointCopyStore;
+use berth_replica::object_store::SiteStore;
+use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
 use berth_types::inheritance::{CheckpointInheritance, InheritedCheckpoint};
 use berth_types::outputs::{MOVED_RETENTION_MS, NodeDeparture, OutputOrder, OutputProgress};
+use berth_types::{CheckpointCopyStore, StoreUrl};
 
 use super::*;
 
@@ -17,7 +19,45 @@ fn current(mut spec: NodeSpec) -> NodeSpec {
 
 /// Runs job 1 on `pooled`, and releases that node.
 fn released(pooled: NodeSpec, permanent: &[NodeSpec]) -> PoolFixture {
-    let mut fixture = PoolFixture::start(3, 0);
+    released_in(PoolFixture::start(3, 0), pooled, permanent)
+}
+
+/// The same, on a cluster that has a store and began at this version. Also returns the session of the pool's node.
+fn released_with_store(initial_version: u32, permanent: &[NodeSpec]) -> (PoolFixture, u64) {
+    let mut fixture = PoolFixture::start(1, 0);
+    fixture.cluster.site_store = Some(site_store());
+    fixture.cluster.restart_pools = vec![pool_table(0)];
+    let mut state = fixture.cluster.state().clone();
+    state.initial_version = initial_version;
+    fixture.cluster.restart_from(&state, 1);
+    let fixture = released_in(fixture, current(pool_node("big-0")), permanent);
+    let pooled = *fixture.live_sessions.last().unwrap();
+    (fixture, pooled)
+}
+
+fn site_store() -> SiteStore {
+    SiteStore {
+        url: StoreUrl::parse("s3://site").unwrap(),
+        checkpoints: true,
+        retention_ms: 0,
+        trusted_nodes: vec!["*".to_owned()],
+        trusted_pools: vec!["big".to_owned()],
+    }
+}
+
+/// The node's answer while the store refuses its uploads.
+pub(super) fn refusal(order: &OutputOrder, has_results: bool) -> Vec<TaskEvent> {
+    vec![TaskEvent::OutputProgress(OutputProgress {
+        node: order.node.clone(),
+        drained_ms: order.drained_ms,
+        jobs_left: Some(1),
+        bytes: 0,
+        error: "expired key".to_owned(),
+        has_results: Some(has_results),
+    })]
+}
+
+fn released_in(mut fixture: PoolFixture, pooled: NodeSpec, permanent: &[NodeSpec]) -> PoolFixture {
     fixture.set_target(1);
     let job = fixture.cluster.submit(gang(2));
     fixture.advance(2_000);
@@ -70,6 +110,7 @@ fn answer(
         jobs_left: Some(jobs_left),
         bytes,
         error: "no room".to_owned(),
+        has_results: None,
     };
     fixture
         .cluster
@@ -127,6 +168,14 @@ fn termination_waits_for_the_holder_across_a_leader_change() {
 fn slow_transfer_is_awaited_and_stuck_one_given_up() {
     let mut fixture = released(current(pool_node("big-0")), &[current(node("head"))]);
     let order = last_order(&mut fixture, HOLDER).unwrap();
+    let pooled = *fixture.live_sessions.last().unwrap();
+    let only_logs = TaskEvent::OutputProgress(OutputProgress {
+        node: order.node.clone(),
+        drained_ms: order.drained_ms,
+        has_results: Some(false),
+        ..OutputProgress::default()
+    });
+    fixture.cluster.queue_events(pooled, vec![only_logs]);
     for bytes in [10, 20, 20] {
         assert_eq!(fixture.take_requests(), []);
         answer(&mut fixture, HOLDER, &order, 2, bytes);
@@ -138,6 +187,60 @@ fn slow_transfer_is_awaited_and_stuck_one_given_up() {
         matches!(&events[..], [text] if text.contains("2 jobs: no room")),
         "{events:?}"
     );
+}
+
+#[test]
+fn failing_store_gives_way_to_a_holder_and_either_may_finish() {
+    for is_store_first in [false, true] {
+        let (mut fixture, pooled) = released_with_store(RELEASE_0_5, &[current(node("head"))]);
+        assert_eq!(last_order(&mut fixture, HOLDER), None);
+        let order = last_order(&mut fixture, pooled).unwrap();
+        fixture.cluster.queue_events(pooled, refusal(&order, true));
+        fixture.advance(11_000);
+        assert_eq!(last_order(&mut fixture, HOLDER).unwrap().holder, "head");
+        assert_eq!(fixture.take_requests(), []);
+
+        let (session, place) =
+            [(HOLDER, "node head"), (pooled, "store")][usize::from(is_store_first)];
+        answer(&mut fixture, session, &order, 0, 9);
+        assert_eq!(fixture.take_requests(), terminate(0));
+        let saved = fixture.cluster.event_texts("node.outputs_saved");
+        assert!(saved[0].ends_with(place), "{saved:?}");
+    }
+}
+
+#[test]
+fn only_results_on_a_new_cluster_outlast_ten_minutes_by_default() {
+    for (version, has_results, stays) in [
+        (RELEASE_0_6, true, true),
+        (RELEASE_0_6, false, false),
+        (RELEASE_0_5, true, false),
+    ] {
+        let (mut fixture, pooled) = released_with_store(version, &[]);
+        let order = last_order(&mut fixture, pooled).unwrap();
+        fixture
+            .cluster
+            .queue_events(pooled, refusal(&order, has_results));
+        fixture.advance(660_000);
+        assert_eq!(fixture.take_requests().is_empty(), stays);
+        let warnings = fixture.cluster.event_texts("pool.warning");
+        let is_told = |text: &String| text.contains("big-0 for up to 12 more hours");
+        assert_eq!(warnings.iter().any(is_told), stays, "{warnings:?}");
+    }
+}
+
+#[test]
+fn node_with_unsaved_results_is_awaited_through_a_short_outage() {
+    let (mut fixture, pooled) = released_with_store(RELEASE_0_6, &[]);
+    let order = last_order(&mut fixture, pooled).unwrap();
+    fixture.cluster.queue_events(pooled, refusal(&order, true));
+    fixture.advance(1_000);
+    fixture.live_sessions.clear();
+    fixture.advance(300_000);
+    assert!(fixture.cluster.state().nodes[&NodeId(1)].lost);
+    assert_eq!(fixture.take_requests(), []);
+    fixture.advance(600_000);
+    assert_eq!(fixture.take_requests(), terminate(0));
 }
 
 #[test]
