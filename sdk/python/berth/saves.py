@@ -292,7 +292,8 @@ class Search:
         if last.gone_ns or last.name == last.seen.match and _TEXT.search(last.name) and not self._pairs_with_new(part):
             return True
         # Without a part that it had, this checkpoint would be of less use than the one before.
-        is_lasting = self._is_always_open(part) and (self._quiet_ns(last.began_ns) >= PATIENCE_NS or last.order < self._first_order)
+        is_old = self._quiet_ns(last.began_ns) >= PATIENCE_NS or last.order < self._first_order
+        is_lasting = self._is_always_open(part) and (is_old or last.name != last.seen.match)
         is_stray = is_lasting or last.seen.match in self.rejected or "best" in part.family.lower()
         return not self.kept[part] and (is_stray or last.seen.is_beside)
 
