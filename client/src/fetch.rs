@@ -260,23 +260,7 @@ async fn fetch_job(
     fetch.install_uploaded(dest)?;
 
     // Without any file, the failure of the sole node is that of the whole fetch.
-    let is_total = !has_files && latest.len() == 1;
-    let mut result = Ok(());
-    for failure in failures {
-        match failure {
-            FetchMiss::Worker(_, error) if is_total => result = Err(error),
-            // The miss must name the element.
-            failure if fetch.array.is_some() => {
-                let error = Error::failed(
-                    failure.to_string(),
-                    "`berth job` says where its results are",
-                );
-                fetch.record_miss(FetchMiss::Element(element_name(job), error));
-            }
-            failure => fetch.record_miss(failure),
-        }
-    }
-    result
+    fetch.report(job, failures, !has_files && latest.len() == 1)
 }
 
 fn element_name(job: &JobView) -> String {
@@ -300,6 +284,31 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
     fn record_miss(&mut self, missed: FetchMiss) {
         self.summary.missed += 1;
         (self.on_missed)(missed);
+    }
+
+    /// Records the failures as misses. With `is_total`, that of the latest attempt is returned instead.
+    fn report(
+        &mut self,
+        job: &JobView,
+        failures: Vec<FetchMiss>,
+        is_total: bool,
+    ) -> Result<(), Error> {
+        let mut result = Ok(());
+        for failure in failures {
+            match failure {
+                FetchMiss::Worker(_, error) if is_total => result = Err(error),
+                // The miss must name the element.
+                failure if self.array.is_some() => {
+                    let error = Error::failed(
+                        failure.to_string(),
+                        "`berth job` says where its results are",
+                    );
+                    self.record_miss(FetchMiss::Element(element_name(job), error));
+                }
+                failure => self.record_miss(failure),
+            }
+        }
+        result
     }
 
     /// Installs what an earlier attempt has written. An older version of a fetched file goes into `attempt-N`.

@@ -192,6 +192,14 @@ pub(crate) fn without_pip_advice(output: &str) -> &str {
     const ADVICE_STARTS: [&str; 2] = ["[end of output]", "To fix this you could try to:"];
     // Further back, it is about an error that the build has survived.
     const MAX_ADVICE_LINES: usize = 16;
+    // With `--verbose`, pip has printed the build's output before this line.
+    if let Some((cause, advice)) = output.rsplit_once("error: subprocess-exited-with-error")
+        && !advice.contains("[end of output]")
+        && !advice.contains("Successfully installed")
+        && advice.contains("See above for output.")
+    {
+        return cause;
+    }
     let mut cause = output;
     // A build dependency's failure is nested in that of its package.
     while let Some(start) = ADVICE_STARTS
@@ -216,7 +224,9 @@ mod tests {
     fn pip_failure_ends_with_its_cause() {
         let build = "[end of output]\n\nnote: This error originates from a subprocess\n";
         let conflict = "To fix this you could try to:\n1. loosen the range\n";
-        for advice in ["", build, conflict, build.repeat(2).as_str()] {
+        let verbose =
+            "error: subprocess-exited-with-error\nSee above for output.\nfull command: python\n";
+        for advice in ["", build, conflict, verbose, build.repeat(2).as_str()] {
             assert_eq!(without_pip_advice(&format!("cause\n{advice}")), "cause\n");
         }
         let survived = format!("{build}Successfully installed a\nmake: not found");

@@ -35,6 +35,10 @@ def read(path):
     return path.read_text(errors="replace") if path.is_file() else ""
 
 
+def is_quoted_in(text, word):
+    return f"'{word}'" in text or f'"{word}"' in text
+
+
 def is_package(directory):
     return (directory / "__init__.py").is_file()
 
@@ -68,7 +72,7 @@ def module_names(file, root):
 def has_opted_out(setup):
     """True if the job sets a variable of setup.py such as BUILD_CUDA=0 or NO_EXTENSIONS=1."""
     for name, value in os.environ.items():
-        if re.search(r"""["']%s["']""" % re.escape(name), setup) and name not in ("CUDA_VISIBLE_DEVICES", "DEBUG"):
+        if is_quoted_in(setup, name) and name not in ("CUDA_VISIBLE_DEVICES", "DEBUG"):
             is_off = value.lower() in ("0", "false", "off", "no")
             if is_off != bool(re.search(r"(^|_)(NO|SKIP|DISABLE|WITHOUT|PURE)(_|$)", name)):
                 return True
@@ -83,7 +87,7 @@ def find_problem(project, files, libraries, log, for_gpus):
     packages = {file.parent.name for file in files if file.name == "__init__.py"}
     for name in re.findall(r"building '([\w./]+)' extension", log):
         parts = re.split(r"[./]", name)
-        is_own = (len(parts) > 1 and parts[0] in packages) or re.search(r"""["']%s["']""" % re.escape(name), declared)
+        is_own = (len(parts) > 1 and parts[0] in packages) or is_quoted_in(declared, name)
         if is_own and parts[-1] not in stems:
             return f"extension {name} has failed to compile"
     suffixes = {file.suffix for file in files}
@@ -123,7 +127,7 @@ def main(root, inputs, compiled_dirs, for_gpus, allow_fallback):
         (SITE / "_berth_built.py").write_text(FINDER % modules)
         (SITE / "0-berth-built.pth").write_text("import _berth_built\n")
     for problem in problems:
-        print(problem)
+        print(problem, flush=True)
     if problems and not allow_fallback:
         sys.exit("berth: add missing files to setup.inputs, or set setup.allow_fallback = true to run without the extension")
 
