@@ -108,7 +108,8 @@ class Gatherer:
         self._most_processes = max(processes, self._most_processes)
         own = [write for write in history.writes if not write.node and not write.age]
         # A supervisor of 0.5.0 lists only the files that belong with these `parts`.
-        request = {"type": "list", "parts": list({write.seen.match for write in own if _may_be_spread(write)}), "files": [write.name for write in own]}
+        parts = list({write.seen.match for write in own if _may_be_spread(write)})
+        request = {"type": "list", "parts": parts, "files": [write.name for write in own]}
         # Counted first: a node that announces itself during the calls has not been asked.
         absent, peers, asked_ns = self.roster.absent, self.roster.writers, file_time_ns()
         answers = _call(peers, lambda peer: {**request, "after": self._told.get(peer.node, 0)})

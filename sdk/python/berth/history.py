@@ -30,6 +30,8 @@ class History:
         self._pause_ns = self._saves = self._known_after = 0
         #: How the program ran at its last write.
         self.processes, self.is_asynchronous = 0, False
+        #: Until when it is known to have run after its last write, and its steps by then.
+        self.alive: tuple[int, int | None] = (0, None)
         #: Directories of these families have ended with a file that shows them complete, so later ones have to.
         self.closed: set[str] = set()
         #: The matches that their format has kept out of the last search.
@@ -51,6 +53,7 @@ class History:
         if self.processes not in (0, activity.processes):
             self._forget_ranks()
         self.processes, self.is_asynchronous = activity.processes, activity.is_asynchronous
+        self.alive = (activity.ending.time_ns if activity.ending else activity.now_ns, activity.steps)
         search = Search(self.writes, self.naming, activity, check, self._pause_ns, self._known_after)
         chosen, self.lacks, self.rejected = search.run(), search.lacks, search.rejected
         is_new = any(not write.save for write in chosen)
@@ -81,7 +84,7 @@ class History:
         kept = [write for write in self.writes if write.save or not is_whole and (write.gone_ns or not write.lack)]
         writes = [[one.name, one.seen, one.began_ns, one.ended_ns, one.blind_ns, one.steps, one.save, one.age] for one in kept]
         habits = {"indexes": self._indexes, "pause_ns": self._pause_ns, "processes": self.processes, "is_asynchronous": self.is_asynchronous}
-        return {"writes": writes, "last": sorted(self._last), "closed": sorted(self.closed), **habits}
+        return {"writes": writes, "last": sorted(self._last), "closed": sorted(self.closed), "alive": self.alive, **habits}
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any], *, is_later: bool = True) -> History:
@@ -89,6 +92,7 @@ class History:
         history = cls()
         history._indexes, history._pause_ns, history.processes = saved["indexes"], saved["pause_ns"], saved["processes"]
         history.is_asynchronous, history._last, history.closed = saved["is_asynchronous"], set(saved["last"]), set(saved["closed"])
+        history.alive = history.alive if is_later else tuple(saved["alive"])
         for name, (match, stamp, *rest), began_ns, ended_ns, blind_ns, steps, save, age in saved["writes"]:
             if save or not is_later:
                 seen = Seen(match, Stamp(*stamp), *rest)

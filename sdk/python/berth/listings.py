@@ -5,16 +5,16 @@ from __future__ import annotations
 import contextlib
 import fnmatch
 import json
-import os
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from .parts import family
 from .pattern import HIDDEN
 
 
-def misled_by(task_dir: Path, own: Collection[Path], *, has_trained: bool) -> Path | None:
-    """A checkpoint that was hidden from a listing which cannot have been a search for the job's `own`.
+def misled_by(task_dir: Path, writes: Sequence[Path], *, has_trained: bool) -> Path | None:
+    """A checkpoint that was hidden from a listing which cannot have been a search for the job's own, which it has made in these `writes`.
 
     Each line of the task's notes has a process, the pattern of a listing, and what was hidden from it, if anything.
     """
@@ -24,26 +24,24 @@ def misled_by(task_dir: Path, own: Collection[Path], *, has_trained: bool) -> Pa
             with contextlib.suppress(ValueError):
                 process, query, hidden = json.loads(line)
                 notes.append((process, query, hidden))
+    own = set(writes)
+    # A training may end before its first save.
+    if has_trained and not own:
+        return None
     # A program that walks a tree lists the directories of other runs, too.
     searching = {process for process, query, hidden in notes if not hidden and any(_finds(query, path.parents) for path in own)}
+    series = Counter(family(hidden) for hidden in {hidden for _, _, hidden in notes if hidden})
     for process, query, hidden in notes:
         if hidden and process not in searching:
-            is_search = _finds(query, own)
-            # An average is one file of another name, written without training.
-            if not is_search or not has_trained and len(own) == 1 and family(os.path.basename(hidden)) != family(next(iter(own)).name):
+            # An average is one file beside a series of another name, written once and without training.
+            is_average = not has_trained and len(writes) == 1 and series[family(hidden)] > 1 and family(str(writes[0])) not in series
+            if is_average or not _finds(query, own):
                 return Path(hidden)
     return None
 
 
 def _finds(query: str, paths: Collection[Path]) -> bool:
-    """Directories that differ only in their numbers, such as Lightning's versions, count as one."""
-    directory, name = os.path.split(query)
-    parents = {family(directory), family(directory).replace("/**", "")}
-    for path in paths:
-        is_there = any(fnmatch.fnmatchcase(family(str(path.parent)), parent) for parent in parents)
-        if is_there and fnmatch.fnmatchcase(path.name, name):
-            return True
-        # A file inside a checkpoint shows that checkpoint.
-        if any(fnmatch.fnmatchcase(str(path), parent) for parent in map(str, Path(query).parents) if "*" in os.path.basename(parent).replace("**", "")):
-            return True
-    return False
+    """A file inside a checkpoint shows that checkpoint, too."""
+    queries = [query, query.replace("/**", "")]
+    queries += [str(above) for above in Path(query).parents if "*" in above.name.replace("**", "")]
+    return any(fnmatch.fnmatchcase(str(path), one) if "**" in one else path.match(one) for path in paths for one in queries)

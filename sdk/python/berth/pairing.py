@@ -126,7 +126,8 @@ class _ByOrder:
     def _match(self, head: Write, write: Write, side: int, following: Write | None) -> bool:
         habits, result, pause_ns = self._habits, self.result, self._pause_ns(head, write)
         has_trained = habits.is_synchronous and head.steps is not None and (write.steps or 0) - head.steps > 1
-        if pause_ns > MAX_PAUSE_NS or pause_ns > PAUSE_NS and has_trained:
+        is_before_training = head.steps is None and not head.node and (write.steps or 0) > 1
+        if pause_ns > MAX_PAUSE_NS or pause_ns > PAUSE_NS and has_trained or is_before_training:
             return False
         is_doubtful = bool({head, write} & self._unseen)
         if is_doubtful and len(self._leaders) == 1 and habits.is_synchronous and not habits.are_ranks:

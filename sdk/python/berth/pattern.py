@@ -52,15 +52,21 @@ ANSWER = "answer"
 
 #: Files that a program finds by itself, beside the model that it is told.
 NO_MODEL = re.compile(r"(?<![a-z])(opt|optim|optimizer|ema|sched|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
+#: Files that a program writes at any time, and needs no more.
+LOG = re.compile(r"\.(log|out|err|csv|jsonl|png|jpg|html)$|tfevents|(?<![a-z])logs?(?![a-z])[^/]*\.txt$")
+#: Those too, and settings and metrics, which may or may not belong to a save.
+TEXT = re.compile(rf"\.(json|ya?ml|toml|txt|py)$|{LOG.pattern}")
 #: Those that tell files of one save, or trainings of one job, from each other are kept.
 _NUMBER = re.compile(
     r"(?P<kept>(?<![a-z])(rank|shard|part|fold|seed|worker|node|gpu|trial|stage|[tpmd]p)[-_=]?\d+|\d+-of-\d+)|\d+", re.IGNORECASE
 )
 
 
-def preference(name: str) -> tuple[bool, bool, bool]:
+def preference(name: str) -> tuple[bool, ...]:
     """Least for the one to go on from: of `last.pt`, `best.pt` and `optimizer.pt`, the first."""
-    return bool(NO_MODEL.search(name)), "best" in name.lower(), not re.search("last|latest", name, re.IGNORECASE)
+    name = name.lower()
+    is_no_model = bool(NO_MODEL.search(name) or LOG.search(name) or re.search("replay_buffer|vecnormalize", name))
+    return is_no_model, bool(TEXT.search(name)), "best" in name, not re.search("last|latest", name), "checkpoint" not in name
 
 
 def numbers(path: Path) -> list[int]:

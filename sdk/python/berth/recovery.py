@@ -13,7 +13,7 @@ from .formats import Incomplete
 from .history import History
 from .journal import job_key
 from .saves import Activity, Check
-from .writes import Ending, Seen, Write, WriteLog
+from .writes import SECOND, Ending, Seen, Write, WriteLog
 
 NOTE = "writes.json"
 
@@ -25,19 +25,22 @@ def whole_on_disk(history: History, since_ns: int, there: Mapping[str, Seen], is
     """
     known = {(write.name, write.seen.stamp) for write in history.writes}
     old = {name: seen for name, seen in there.items() if seen.stamp.modified_ns < since_ns or (name, seen.stamp) in known}
-    end_ns = max([since_ns, *(seen.stamp.modified_ns for seen in there.values())])
-    # Nobody knows how long the program lived after its last write, or how often it has written each file.
+    alive_ns, steps = history.alive
+    end_ns = max([since_ns, alive_ns, *(seen.stamp.modified_ns for seen in there.values())])
+    # Nobody knows how often it has written the other files.
     log, ending = WriteLog(since_ns, old), Ending(end_ns, is_well=False)
     history.compare(end_ns, there)
     last = history.last_whole()
-    history.writes += log.look(end_ns, there)
+    history.writes = sorted(history.writes + log.look(end_ns, there), key=lambda write: write.order)
     for write in log.unfinished:
         write.blind_ns = 2**62
         try:
             write.lack = "" if is_proven(write.name) else "may be cut off"
         except Incomplete as lack:
             write.lack = str(lack)
-    chosen = history.newest_whole(Activity(end_ns, history.processes or 1, is_asynchronous=history.is_asynchronous, ending=ending), check)
+    # A program that has merely paused since, as for an evaluation, is judged by the time.
+    steps = steps if any(write.steps is not None and write.steps < (steps or 0) for write in history.writes[-1:]) else None
+    chosen = history.newest_whole(Activity(end_ns, history.processes or 1, steps, is_asynchronous=history.is_asynchronous, ending=ending), check)
     return chosen or ([] if any(write.gone_ns for write in last) else last)
 
 
@@ -80,7 +83,9 @@ class RecoveryNote:
 
     def update(self, history: History) -> None:
         """No error reaches the job."""
-        state = [(id(write), write.save, bool(write.lack)) for write in history.writes], history.processes, history.is_asynchronous
+        is_open = any(not write.save and not write.lack and not write.gone_ns for write in history.writes)
+        writes = [(id(write), write.save, bool(write.lack)) for write in history.writes]
+        state = writes, history.processes, history.is_asynchronous, is_open and history.alive[0] // SECOND
         if state != self._written:
             temporary = self._path.with_name(f"{self._path.name}.{os.getpid()}")
             note = {"attempt": self._attempt, "since_ns": self._since_ns or 2**62, "history": history.to_json(is_whole=False)}

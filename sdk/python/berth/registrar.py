@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +16,7 @@ from .formats import Evidence, Incomplete
 from .history import History
 from .ownership import Ownership, Writer
 from .parts import family
-from .pattern import Found, Pattern, preference
+from .pattern import LOG, TEXT, Found, Pattern, preference
 from .saves import Activity
 from .scan import Scanner
 from .writes import SECOND, Ending, Write, WriteLog
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 LOOK_SECONDS = (0.25, 10.0)
 #: Between these, a pause is so many times as long as the listing took, since shared file systems are slow, or as the whole look.
 PAUSE_PER_LISTING, PAUSE_PER_LOOK = 20, 3
-#: After so long without a change, the log says why a checkpoint is not registered.
+#: After so long, the log says why a checkpoint is not registered.
 COMPLAIN_NS = 70 * SECOND
 #: Pause after a copy has failed: a full disk is not filled again at once.
 RETRY_NS = 30 * SECOND
@@ -61,7 +62,7 @@ class Registrar:
         self._to_pass = 0
         # A whole save that has yet to be copied, and the writes that are new in it.
         self._due: tuple[list[Write], list[Write]] | None = None
-        self._retry_ns = 0
+        self._retry_ns = self._began_ns = 0
         #: The steps that the program had made at a time since its start, and the step of the training that this was.
         self.steps_at: Callable[[int], int | None] = lambda _: None
         self.step_at: Callable[[int], int | None] = lambda _: None
@@ -83,7 +84,7 @@ class Registrar:
             matches = self._without_foreign(self._ownership, matches, now_ns)
         there = self._scanner.scan(matches)
         if self._log is None:
-            self._log = WriteLog(now_ns, there)
+            self._log, self._began_ns = WriteLog(now_ns, there), now_ns
             self._log.steps_at = lambda time_ns: self.steps_at(time_ns)
             self.history.adopt_restored(there)
             if self.note is not None:
@@ -121,9 +122,9 @@ class Registrar:
         self._to_pass, self._step, self._trained = self._step, 0, 0
 
     @property
-    def own_matches(self) -> set[Path]:
-        """Those that the job has written lately, or has resumed from."""
-        return {self.pattern.base / write.seen.match for write in self.history.writes}
+    def own_matches(self) -> list[Path]:
+        """The match of each recent write, also of earlier attempts."""
+        return [self.pattern.base / write.seen.match for write in self.history.writes if not write.seen.is_beside]
 
     @property
     def has_new(self) -> bool:
@@ -141,8 +142,9 @@ class Registrar:
         chosen = self.history.newest_whole(activity, lambda match: self._check(match, gatherer))
         if self.note is not None:
             self.note.update(self.history)
-        if chosen:
-            self._due = chosen, [write for write in chosen if write in unsaved]
+        new = [write for write in chosen if write in unsaved]
+        if chosen and not self._are_only_logs(new):
+            self._due = chosen, new
         self._complain(activity.now_ns, is_last=activity.ending is not None and not may_retry)
         if self._due is None or activity.now_ns < self._retry_ns and activity.ending is None:
             return None
@@ -158,6 +160,11 @@ class Registrar:
             self._say_once(new[0], f"{self.pattern.base / new[0].seen.match} is not registered: {error}")
         return None
 
+    def _are_only_logs(self, new: list[Write]) -> bool:
+        """Beside a series of weights they make no checkpoint, which would push a real one out and let the job be stopped."""
+        families = Counter(family(write.name) for write in self.history.writes if not TEXT.search(write.name))
+        return all(LOG.search(write.name) and write.name == write.seen.match for write in new) and max(families.values(), default=0) > 1
+
     def _check(self, match: str, gatherer: Gatherer | None) -> Evidence:
         found, hint = self._scanner.found.get(match, Found(self.pattern.base / match, {})), ""
         if gatherer is not None:
@@ -170,11 +177,12 @@ class Registrar:
             snapshot.say(text)
 
     def _complain(self, now_ns: int, *, is_last: bool) -> None:
-        """Says once for each series why it is not registered, if it has been left alone for long, or is saved again and again."""
-        lacks = {**self.history.lacks, **(self._scanner.ignored if not self._step else {})}
+        """Says once for each series why it is not registered."""
+        ignored = {} if self._step else {match: why for match, why in self._scanner.ignored.items() if is_last or "temporary" not in why}
+        lacks = {**self.history.lacks, **ignored}
         for match, lack in lacks.items():
             times = [write.ended_ns for write in self.history.writes if write.seen.match == match and not write.save]
-            if is_last or times and now_ns - max(times) >= COMPLAIN_NS or len(set(times)) > 4 and now_ns - min(times) >= 10 * COMPLAIN_NS:
+            if not LOG.search(match) and (is_last or now_ns - min(times, default=self._began_ns) >= COMPLAIN_NS):
                 self._say_once((family(match), family(lack)), f"{self.pattern.base / match} is not registered: {lack}")
 
     def complain_if_nothing_matched(self) -> None:
@@ -231,7 +239,7 @@ class Registrar:
 
     def _own_step(self, new: list[Write], parts: list[Found], step: int | None) -> int:
         """By the content or name of the save's model, or else by the steps before it."""
-        write = min(new, key=lambda write: (write.seen.is_beside, write.node > 0, preference(os.path.basename(write.seen.match))[:2]))
+        write = min(new, key=lambda write: (write.seen.is_beside, write.node > 0, preference(os.path.basename(write.seen.match))[:3]))
         path = self.pattern.base / write.seen.match
         found = next((part for part in parts if part.path == path), Found(path, {}))
         counts_up = not self.history.naming.indexes.get(family(write.seen.match))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import stat
 import tempfile
 import time
@@ -16,7 +15,7 @@ from .formats import Evidence, Incomplete
 from .history import History
 from .ownership import Ownership, Verdict, Writer
 from .parts import family
-from .pattern import Found, Pattern, numbers
+from .pattern import LOG, Found, Pattern, numbers
 from .recovery import RecoveryNote, whole_on_disk
 from .scan import Scanner
 from .snapshot import Snapshot, copy_file, say
@@ -30,7 +29,6 @@ MAX_STAMPS = 256
 NOT_COMMON = "is not what the other nodes go on from"
 NOT_CHOSEN = "is not the checkpoint that was chosen"
 _NOT_WHOLE = "may be half written, or of a save that was not finished"
-_LOG = re.compile(r"\.(log|out|err|csv|jsonl)$|tfevents")
 
 
 class Restore:
@@ -51,14 +49,15 @@ class Restore:
             return History()
         if snapshot.history:
             return History.from_json(snapshot.history)
-        return History.of_files(self._pattern.base, snapshot.parts, {file: (ns, snapshot.source(file).stat().st_size) for file, ns in snapshot.times.items()})
+        files = {file: (ns, snapshot.source(file).stat().st_size) for file, ns in snapshot.times.items()}
+        return History.of_files(self._pattern.base, snapshot.parts, files)
 
     def _judge(self, found: Found) -> Verdict:
         return self._ownership.judge(found) if self._ownership else Verdict(Writer.OWN)
 
     def _replay(self, history: History, since_ns: int, *, trusts_files: bool) -> list[Write]:
-        scanner = self._scanner
-        there = scanner.scan(found for found in self._pattern.find() if self._snapshot and self._snapshot.has(found) or not self._judge(found).is_foreign)
+        scanner, snapshot = self._scanner, self._snapshot
+        there = scanner.scan(found for found in self._pattern.find() if snapshot and snapshot.has(found) or not self._judge(found).is_foreign)
 
         def check(match: str) -> Evidence:
             return scanner.check(scanner.found.get(match, Found(self._pattern.base / match, {})), history)
@@ -78,7 +77,8 @@ class Restore:
             # Without a copy to fall back on, a file that may be whole is better than none.
             whole = self._replay(history, since_ns, trusts_files=True)
             unsaved = [write for write in history.writes if not write.save and not write.gone_ns and write.seen.match not in history.rejected]
-            unsaved = [write for write in unsaved if not _LOG.search(write.name)]
+            # Logs, and what was written before the first step, are of no save.
+            unsaved = [write for write in unsaved if not LOG.search(write.name) and (write.steps or not any(one.steps for one in unsaved))]
             for write in unsaved + ([] if whole or not unsaved else history.last_whole()):
                 path = self._pattern.base / (write.name if write.seen.is_beside else write.seen.match)
                 if os.path.lexists(path) and (write.seen.is_beside or write.seen.match in self._scanner.found):

@@ -24,6 +24,9 @@ from .ownership import Ownership, Verdict, Writer
 from .pattern import HIDDEN, READ_OTHERS_HINT, Found, Pattern, numbers
 from .snapshot import Snapshot, say
 
+#: Most listings and hidden checkpoints that a process notes for its supervisor.
+MAX_NOTES = 1024
+
 
 class ResumeFilter:
     """Filters listings, and refuses to open another job's checkpoint in place of the restored one."""
@@ -79,6 +82,8 @@ class ResumeFilter:
         def filtered(*args: Any, **kwargs: Any) -> object:
             paths, root = search(*args, **kwargs), kwargs.get("root_dir")
             query = describe(*args, **kwargs)
+            if self.is_active and len(self._noted) < MAX_NOTES // 2 and self._pattern.base.name in query:
+                self._note_listing(query, "")
             return collect(path for path in paths if self._is_visible(os.path.join(root, path) if root else path, query))
 
         setattr(owner, name, filtered)
@@ -120,8 +125,8 @@ class ResumeFilter:
 
     def _note_listing(self, query: str, hidden: str) -> None:
         """For the supervisor."""
-        if query and (key := (query, self._pattern.shape(Path(hidden)) if hidden else "")) not in self._noted:
-            self._noted.add(key)
+        if query and (query, hidden) not in self._noted and len(self._noted) < MAX_NOTES:
+            self._noted.add((query, hidden))
             with contextlib.suppress(OSError, KeyError), Path(os.environ["BERTH_TASK_DIR"], HIDDEN).open("a") as notes:
                 notes.write(json.dumps([os.getpid(), os.path.realpath(query), hidden]) + "\n")
 

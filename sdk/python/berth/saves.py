@@ -15,12 +15,12 @@ from typing import NamedTuple
 from .formats import Evidence, Incomplete
 from .pairing import MAX_LEAD, MAX_PAUSE_NS, PAUSE_NS, Doubt, Habits, Pairing, Series, pair
 from .parts import Naming, Part, may_be_of_rank
-from .pattern import NO_MODEL
+from .pattern import LOG, NO_MODEL, TEXT
 from .writes import SECOND, SETTLE_NS, Ending, Write
 
 #: For so long a part is awaited if no steps show that the program has gone on.
 PATIENCE_NS = 60 * SECOND
-#: A part is expected with another until so many saves in a row have lacked it; the second number is for ranks and optimizers.
+#: A part is expected with another until so many saves in a row have lacked it; the second number is for ranks.
 MEMORY = (2, 10)
 #: Each family is compared with so many others, which bounds the cost for directories of many files.
 MAX_COMPARED = 32
@@ -28,7 +28,6 @@ MAX_COMPARED = 32
 MAX_SAMPLE = 128
 #: Transformers and Accelerate load a checkpoint without these.
 OPTIONAL = re.compile(r"(rng_state|random_states)_(\d+|#)\.(pth|pkl)$")
-_TEXT = re.compile(r"\.(json|jsonl|yaml|csv|txt|log|out|err|png)$|tfevents")
 
 
 class Activity(NamedTuple):
@@ -122,7 +121,8 @@ class Search:
     def _drop_incomplete(self) -> bool:
         """A directory is taken whole or not at all."""
         torn, new = self._torn_matches(), self._new()
-        matches = dict.fromkeys(write.seen.match for write in sorted((write for _, write in new), key=lambda write: write.order) if not write.seen.is_beside)
+        writes = sorted((write for _, write in new if not write.seen.is_beside), key=lambda write: write.order)
+        matches = dict.fromkeys(write.seen.match for write in writes)
         for match in [match for match in matches if match not in torn and match not in self._evidence]:
             try:
                 self._evidence[match] = self._check(match)
@@ -178,7 +178,7 @@ class Search:
     def _awaits(self, part: Part, other: Part, pairing: Pairing) -> bool:
         """True if the part's last write cannot be taken with the other's."""
         write, awaited, is_firm = self.kept[part][-1], self.parts[other][-1], self._is_firm((part, other))
-        if "best" in other.family.lower() and "best" not in part.family.lower():
+        if "best" in other.family.lower() and "best" not in part.family.lower() or LOG.search(other.family) and not LOG.search(part.family):
             return False
         # A part that is written far more often, such as a file of metrics, is a partner only by chance.
         partner = pairing.partners.get(write)
@@ -186,20 +186,24 @@ class Search:
         if not is_firm and sum(one not in pairing.partners for one in before[-3:]) > 1:
             return False
         if partner is not None:
-            is_log = not is_firm and bool(_TEXT.search(other.family) or _TEXT.search(part.family))
+            is_log = not is_firm and bool(TEXT.search(other.family) or TEXT.search(part.family))
             if write in pairing.doubts and not is_log and not self._is_resolved(pairing.doubts[write]):
                 return True
             # A file that the program has deleted for good, or a log that never comes to rest, was no part of the save.
-            may_lapse = not is_firm and (partner is awaited and partner.gone_ns or _TEXT.search(other.family))
+            may_lapse = not is_firm and (partner is awaited and partner.gone_ns or TEXT.search(other.family))
             return partner in self._dropped(other) and not (may_lapse and self._quiet_ns(write.ended_ns) >= PATIENCE_NS)
         if awaited.seen.is_marker and self._naming.of_match(awaited.seen.match) == self._naming.of_match(write.seen.match):
             return True
+        are_ranks = part.family == other.family
         # What the part did before the other existed says nothing about them.
         earlier = [one for one in self.kept[part][:-1] if one in pairing.partners or one.order > self.parts[other][0].order]
-        if not any(one in pairing.partners for one in earlier[-MEMORY[is_firm] :]):
+        if not any(one in pairing.partners for one in earlier[-MEMORY[are_ranks] :]):
             return False
-        patience_ns = self._pause_ns if self._has_trained(write) else max(PATIENCE_NS, self._pause_ns)
-        return is_firm or bool(self._dropped(part)) or not self._is_over(write) and self._quiet_ns(write.ended_ns) < patience_ns
+        if self._dropped(part) or is_firm and (are_ranks or awaited.seen.is_marker):
+            return True
+        if self._has_trained(write) and self._quiet_ns(write.ended_ns) >= self._pause_ns:
+            return False
+        return is_firm or not self._is_over(write) and self._quiet_ns(write.ended_ns) < max(PATIENCE_NS, self._pause_ns)
 
     def _is_resolved(self, doubt: Doubt) -> bool:
         if doubt.following is not None:
@@ -207,16 +211,18 @@ class Search:
         return self._quiet_ns(doubt.later.ended_ns) >= min(doubt.quiet_ns, PATIENCE_NS) or self._is_over(doubt.later)
 
     def _is_firm(self, parts: tuple[Part, Part]) -> bool:
-        """True if neither is of use without the other, so that no time is too long to wait."""
+        """True if neither is of use without the other, so that time alone does not end the wait."""
         if any(OPTIONAL.search(part.family) for part in parts):
             return False
         if parts[0].family == parts[1].family:
             return True
         names = [part.family.rpartition("/")[2] for part in parts]
-        # Metrics and logs may be written at any time.
-        if any(_TEXT.search(name) and not NO_MODEL.search(name) for name in names):
-            return False
-        return any(map(NO_MODEL.search, names)) or any(self.parts[part][-1].seen.is_marker for part in parts)
+        is_text = [bool(TEXT.search(name)) for name in names]
+        for side, part in enumerate(parts):
+            # Settings and metrics may be written at any time, and `opt.yaml` is no optimizer.
+            if self.parts[part][-1].seen.is_marker and not is_text[1 - side] or NO_MODEL.search(names[side]) and is_text[0] == is_text[1]:
+                return True
+        return False
 
     def _quiet_ns(self, since_ns: int) -> int:
         activity = self._activity
@@ -255,6 +261,9 @@ class Search:
 
     def _drop_unconfirmed(self) -> bool:
         unknown = [part for part, _ in self._new() if not self._is_known(part)]
+        # Settings and logs do not hold up the saves of weights that are known.
+        if any(not TEXT.search(part.family) and self._is_known(part) for part, write in self._new() if not write.seen.is_beside):
+            unknown = [part for part in unknown if not TEXT.search(part.family)]
         if not unknown or self._is_first_save_over(unknown):
             return False
         for part in unknown:
@@ -270,7 +279,7 @@ class Search:
         began_ns = min(self.kept[part][-1].began_ns for part in unknown)
         # Other new parts that are unfinished or incomplete. A log that was opened long before is none.
         others = [writes[0] for part, writes in self.parts.items() if not self.kept[part] and writes[0].began_ns > began_ns - PAUSE_NS]
-        others = [write for write in others if not write.gone_ns]
+        others = [write for write in others if not write.gone_ns and not LOG.search(write.name)]
         if self._is_over(last) and (not others or activity.ending is not None and activity.ending.has_finished):
             return True
         evidence = self._evidence.get(last.seen.match, Evidence.NONE)
@@ -279,7 +288,7 @@ class Search:
         if is_vouched_for and (activity.ending or not activity.is_asked and self._quiet_ns(last.ended_ns) >= SETTLE_NS):
             return True
         open_ns = [min(activity.now_ns, write.began_ns + MAX_PAUSE_NS) if write.lack else write.ended_ns for write in others]
-        is_paused = last.steps is not None and not activity.is_asynchronous and not last.node and not self._has_trained(last)
+        is_paused = None not in (last.steps, activity.steps) and not activity.is_asynchronous and not last.node and not self._has_trained(last)
         if evidence == Evidence.NONE and last.name != last.seen.match and not self._has_trained(last):
             needed_ns = MAX_PAUSE_NS if is_paused else PATIENCE_NS
         else:
@@ -289,7 +298,8 @@ class Search:
     def _may_omit(self, part: Part) -> bool:
         """For a part that is being written, and has no earlier write to fall back on."""
         last = self.parts[part][-1]
-        if last.gone_ns or last.name == last.seen.match and _TEXT.search(last.name) and not self._pairs_with_new(part):
+        is_text = last.name == last.seen.match and TEXT.search(last.name)
+        if last.gone_ns or is_text and (LOG.search(last.name) or not self._pairs_with_new(part)):
             return True
         # Without a part that it had, this checkpoint would be of less use than the one before.
         is_old = self._quiet_ns(last.began_ns) >= PATIENCE_NS or last.order < self._first_order

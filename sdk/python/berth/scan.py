@@ -16,7 +16,7 @@ from .formats import Evidence, Incomplete
 from .history import History
 from .ownership import open_for_writing
 from .parts import family
-from .pattern import Found, Pattern, Stamp
+from .pattern import LOG, Found, Pattern, Stamp
 from .writes import Ending, Seen, WriteLog
 
 #: Of a directory above the checkpoints, so many entries are searched for links.
@@ -61,6 +61,8 @@ class Scanner:
             if found.path.name != pattern.rest and (formats.TEMPORARY.search(found.path.name) or found.path.suffix == ".lock"):
                 self.ignored[match] = f"{found.path.name} is a temporary name"
                 self.temporary_ns = max(self.temporary_ns, found.modified_ns)
+            elif not found.is_file and not pattern.complete and _is_run(found):
+                self.ignored[match] = "it holds logs, and so is no checkpoint itself; watch the checkpoints in it"
             elif found.is_file or pattern.complete or re.search(r"\d", match) or match == pattern.rest or _has_weights(found):
                 self.found[match] = found
                 there.update(self._files(match, found))
@@ -156,7 +158,11 @@ class Scanner:
             try:
                 if write.name in opened:
                     raise Incomplete("is open for writing")
-                log.examine(write, "", ending, is_proven=self.is_proven(write.name, write.seen))
+                is_proven, file = self.is_proven(write.name, write.seen), self._pattern.base / write.name
+                # It may have been finished since the scan.
+                if file.name != formats.ORBAX and Found.at(file).files.get(file) != write.seen.stamp:
+                    raise Incomplete("is being written")
+                log.examine(write, "", ending, is_proven=is_proven)
             except Incomplete as lack:
                 log.examine(write, str(lack), ending, is_proven=False)
 
@@ -209,3 +215,12 @@ def _is_pointer(found: Found, matches: list[Found]) -> bool:
 
 def _has_weights(found: Found) -> bool:
     return any(_WEIGHTS.search(file.name) for file in found.files)
+
+
+def _is_run(found: Found) -> bool:
+    """True for the directory of a whole run."""
+    if _WHOLE_NAME.fullmatch(found.path.name) or not any(LOG.search(file.name) for file in found.files):
+        return False
+    with contextlib.suppress(Incomplete, OSError):
+        return formats.check_directory(found) == Evidence.NONE
+    return False

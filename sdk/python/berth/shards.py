@@ -74,7 +74,8 @@ class ShardWriter:
                     break
                 if not self._is_welcome or ended is not None and began - self._heard_at > BRIEF_LINGER_SECONDS:
                     self._listener.announce()
-                self._listener.answer(lambda request: self._handle(request, report, activity), pause_after(began, self._listing_seconds) if ended is None else LOOK_SECONDS[0])
+                pause = pause_after(began, self._listing_seconds) if ended is None else LOOK_SECONDS[0]
+                self._listener.answer(lambda request: self._handle(request, report, activity), pause)
                 self._drop_refused()
         finally:
             self._listener.close()

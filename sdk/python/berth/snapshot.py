@@ -64,7 +64,8 @@ def take(parts: list[Found], base: Path, directory: Path, record: Record, others
     links = {name: os.readlink(path) for name, path in directories.items() if path.is_symlink() and name not in names}
     modes = {name: stat.S_IMODE(path.stat().st_mode) for name, path in directories.items() if name not in links}
     # The base may be another on the next node.
-    pointers = {name: [os.path.relpath(os.path.realpath(to), base), True] if os.path.isabs(to) else [to, False] for name, to in record.pointers.items()}
+    absolute = {name: os.path.relpath(os.path.realpath(to), base) for name, to in record.pointers.items() if os.path.isabs(to)}
+    pointers = {name: [absolute.get(name, to), name in absolute] for name, to in record.pointers.items()}
     index: dict[str, Any] = {"parts": names, "modified_ns": times, "links": links, "modes": modes, "pointers": pointers}
     index.update(step=record.step, trained=record.trained, jobs=list(record.jobs), history=record.history)
     if others is not None:
@@ -118,7 +119,8 @@ class Snapshot:
         self.modes: dict[Path, int] = {base / name: mode for name, mode in index.get("modes", {}).items()}
         #: Links that lead into its parts.
         self.pointers: dict[Path, str] = {
-            Path(os.path.normpath(base / name)): str(base / to) if is_absolute else to for name, (to, is_absolute) in index.get("pointers", {}).items()
+            Path(os.path.normpath(base / name)): str(base / to) if is_absolute else to
+            for name, (to, is_absolute) in index.get("pointers", {}).items()
         }
         self.jobs: list[str] = index.get("jobs", [])
         #: None if an earlier release has registered it.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+from unittest import mock
 
-from berth import restore, snapshot
+from berth import restore, scan, snapshot
 from berth.writes import SECOND
 from test_watched import ZIP, OnDisk, torch_file
 
@@ -172,3 +173,45 @@ class SavePartsTest(OnDisk):
         self.write(at(20, "net.pt"))
         self.assertIsNone(self.take())
         self.assertEqual(len(self.save(at(20, "optim.pt")).parts), 2)
+
+    def test_settings_and_an_open_log_hold_no_save_back(self):
+        self.start("*")
+        self.write({"opt.yaml": b"lr: 1", "log.txt": b"start"})
+        with (self.out / "log.txt").open("a"):
+            for step, seconds in ((10, 15), (20, 60), (30, 60), (40, 0)):
+                saved = self.save(at(step, "last.pt"), after=seconds)
+                self.assertEqual(saved.path.name, "last.pt")
+
+    def test_steps_show_that_a_save_is_over_without_a_rare_part(self):
+        self.start("*.pt")
+        self.registrar.steps_at = lambda time_ns: time_ns // SECOND // 50 * 50
+        self.clock += -self.clock % 50
+        for step, names in ((10, ("last.pt", "ema.pt")), (20, ("last.pt",))):
+            self.known = {"steps": self.clock + 100}
+            self.assertEqual(len(self.save(at(step, *names), after=15).parts), 2)
+
+    def test_a_first_save_that_the_program_has_outlived_stays_when_its_node_is_lost(self):
+        for seconds, steps, is_kept in ((5, 7, True), (20, 5, True), (5, 5, False)):
+            self.start("*.pt")
+            self.registrar.steps_at, self.known = lambda _: 5, {"steps": steps}
+            self.write(at(10, "last.pt"))
+            self.assertIsNone(self.take(seconds))
+            self.restart(None)
+            self.assertEqual(list(self.there()), ["last.pt"] * is_kept)
+
+    def test_the_directory_of_a_run_is_no_checkpoint_and_stays(self):
+        self.start("*")
+        self.write({"version_0/events.out.tfevents.1": b"1", **at(10, "version_0/checkpoints/last.pt")})
+        self.assertIsNone(self.take())
+        self.assertIn("watch the checkpoints in it", self.said[0])
+        self.restart(None)
+        self.assertEqual(len(self.there()), 2)
+
+    def test_a_file_that_is_finished_during_a_look_is_one_write(self):
+        self.start("*.pt")
+        self.write({"net.pt": ZIP[:20]})
+        opened = mock.patch.object(scan, "open_for_writing", lambda *_: self.write({"net.pt": ZIP}, is_seen=False) or [])
+        with opened:
+            self.take(0)
+        self.save({})
+        self.assertEqual(len(self.registrar.history.writes), 1)

@@ -241,12 +241,12 @@ class SupervisorTest(unittest.TestCase):
         with tempfile.TemporaryDirectory() as shared:
             more = {"BERTH_CHECKPOINT_WATCH": f"{shared}/out/*/*.bin", "PYTHONPATH": str(PACKAGE / "watch")}
             start = f"import glob, os, pathlib, time\nos.chdir({shared!r})\n{save}"
-            teacher = self.start(sys.executable, "-Bc", f"{start}save('out/big/net-1.bin'); print(flush=True); time.sleep(600)", BERTH_JOB_ID="1", **more)
+            teacher = self.start(sys.executable, "-Bc", f"{start}save('out/big/net-1.bin'); save('out/big/net-2.bin'); print(flush=True); time.sleep(600)", BERTH_JOB_ID="1", **more)
             teacher.stdout.readline()
             for number, (program, shown, code, setting) in enumerate(
                 (
                     ("print(len(glob.glob('out/big/*.bin')))", 0, 1, "0"),
-                    ("print(len(glob.glob('out/big/*.bin')))", 1, 0, "1"),
+                    ("print(len(glob.glob('out/big/*.bin')))", 2, 0, "1"),
                     ("print(len(os.listdir('out/big'))); save('out/small/net-1.bin'); save('out/small/net-2.bin')", 0, 1, "0"),
                     ("print(len(list(pathlib.Path('out/big').glob('*')))); save('out/big/mean.bin')", 0, 1, "0"),
                     ("print(len(glob.glob('out/*/net-1.bin')) - 1); save('out/own/net-1.bin')", 0, 0, "0"),
