@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_accounts::AccountRules;
+use berth_agent_core::retention::RetentionConfig;
 use berth_config::{ConfigDocument, ConfigSection};
 use berth_proto::channel;
 use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
@@ -74,7 +75,7 @@ pub struct DaemonConfig {
     pub silence: Duration,
     /// Number of finished tasks whose directories are retained.
     pub keep_tasks: usize,
-    /// Retention time for the directories of finished tasks.
+    /// Retention time for ended tasks' directories, finished jobs' checkpoints, and uploads.
     pub keep_for: Duration,
     /// Idle timeout for terminals opened in a task.
     pub terminal_idle: Duration,
@@ -130,6 +131,16 @@ impl HostDefaults {
 }
 
 impl DaemonConfig {
+    pub(crate) fn retention(&self) -> RetentionConfig {
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        RetentionConfig {
+            keep_ms: millis(self.keep_for),
+            keep_tasks: self.keep_tasks,
+            cache_keep_ms: self.store.keep_for.map(millis),
+            reserve_bytes: self.disk.reserve,
+        }
+    }
+
     /// Reads and validates a file, returning all of its errors on failure.
     pub fn load(path: &Path, host: &HostDefaults) -> Result<Self, Vec<ValidationError>> {
         let file_error = |e: String| vec![ValidationError::new(path.display().to_string(), e, "")];

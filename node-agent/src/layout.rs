@@ -17,6 +17,9 @@
 //! D/tasks/JOB/work-HASH/               the upload
 //! D/cover                              exists once tasks have run under user accounts
 //! D/checkpoints/JOB/epoch-EPOCH/       default checkpoint directory
+//! D/checkpoints/JOB.released           its time says since when no job needs them
+//! D/{tasks,checkpoints}/N.gone/        directories that are being deleted
+//! D/deleted{,.old}                     what was deleted early, for lack of space
 //! D/{shutdown,vacated}                 markers of the shutdown handshake
 //! D/python/, D/slurm/                  the Python package and Slurm commands for tasks
 //! ```
@@ -161,6 +164,10 @@ impl DataLayout {
     /// The checkpoints of jobs that name no directory.
     pub fn checkpoints_dir(&self) -> PathBuf {
         self.root.join("checkpoints")
+    }
+
+    pub(crate) fn deletion_log(&self) -> PathBuf {
+        self.root.join("deleted")
     }
 
     pub fn tasks_dir(&self) -> PathBuf {

@@ -14,6 +14,7 @@
 //! | `task` | directories, logs and socket of tasks |
 //! | `attach`, `step` | callers' connections to tasks; the processes that host steps, terminals and standard input |
 //! | `checkpoint`, `cache` | checkpoints and their copies; uploads, images and datasets |
+//! | `retention` | the expiry of all those files, and the protection of the disk |
 //! | `gpu`, `health`, `doctor`, `metrics` | node monitoring and diagnostics |
 //!
 //! # Design decisions
@@ -48,6 +49,7 @@ pub mod layout;
 mod link;
 pub mod metrics;
 mod outputs;
+mod retention;
 pub mod shutdown;
 pub mod step;
 mod task;

@@ -77,6 +77,7 @@ SECTIONS = {
         [f'PATH="$PWD/.deps/frameworks/storage/bin:$PATH" {CARGO_BENCH} transfer -- 1000 5000 3'],
         setup=[environment("storage")],
     ),
+    "disk": Section(tables.first_table, ["python3 tests/bench_disk.py"]),
     "gateway": Section(
         tables.first_table,
         [f'ulimit -n 8192 && PATH="$PWD/.deps/frameworks/nginx/bin:$PATH" {CARGO_BENCH} nginx'],

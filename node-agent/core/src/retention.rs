@@ -3,7 +3,7 @@
 //! Every [`FileSet`] has an owner and an expiry. While the data directory's disk is short of space, the steps are:
 //!
 //! ```text
-//! expired files --> durable elsewhere --> finished jobs' files --> cut running logs --> unfetched results
+//! expired files --> durable elsewhere --> finished jobs' files --> cut running logs --> unsaved results
 //!               --> stop the job that fills the disk --> drain
 //! ```
 //! The shell records what it measures, and calls [`Retention::next_step`] until that returns `None`, with a fresh

@@ -1,4 +1,4 @@
-//! The node cache's on-disk store, with LRU eviction. An item's ID is the hash of its name.
+//! The node cache's on-disk store. [Retention](crate::retention) decides which items go. An item's ID is the hash of its name.
 //!
 //! ```text
 //! files/ID        an upload or an image; only the agent can enter
@@ -17,6 +17,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use berth_agent_core::PrepareError;
+use berth_agent_core::retention::{CacheKind, FileFacts, FileKind, FileSet, SpaceDemand};
 use berth_proto::v1::StoredItem;
 use berth_types::JobId;
 use berth_types::job_inputs::hex;
@@ -24,6 +25,7 @@ use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 use crate::daemon::event::{AgentEvent, EventSender};
+use crate::retention::{RetentionHandle, read_space};
 use crate::task::directories::{self, MODE_PRIVATE, MODE_TRAVERSABLE, entries};
 use crate::task::mounts::TaskMounts;
 
@@ -49,6 +51,7 @@ pub(crate) struct CacheStore {
     /// Held from the size check until the new item is in the index.
     insert_lock: Mutex<()>,
     events: EventSender,
+    pub(crate) retention: RetentionHandle,
 }
 
 #[derive(Debug, Default)]
@@ -95,7 +98,12 @@ fn read_record(path: &Path) -> Option<(SystemTime, StoredItem)> {
 
 impl CacheStore {
     /// Opens the store, deleting downloads that a previous agent left unfinished.
-    pub(crate) fn load(dir: &Path, size_bytes: u64, events: EventSender) -> io::Result<Self> {
+    pub(crate) fn load(
+        dir: &Path,
+        size_bytes: u64,
+        events: EventSender,
+        retention: RetentionHandle,
+    ) -> io::Result<Self> {
         // The operator may use the configured directory for other things too.
         let dir = &dir.join("berth");
         directories::remove(&dir.join("tmp"))?;
@@ -132,6 +140,7 @@ impl CacheStore {
             item_unlocked: Condvar::new(),
             insert_lock: Mutex::default(),
             events,
+            retention,
         })
     }
 
@@ -197,7 +206,7 @@ impl CacheStore {
         self.dir.join(kind).join(item_id(name))
     }
 
-    pub(super) fn delete_if_unused(&self, name: String) -> io::Result<()> {
+    pub(crate) fn delete_if_unused(&self, name: String) -> io::Result<()> {
         let id = item_id(&name);
         let mut index = self.lock();
         let task_mounts: Vec<PathBuf> = self.task_mounts.list().collect();
@@ -251,51 +260,101 @@ impl CacheStore {
         }
     }
 
-    /// Evicts least recently used items until `bytes` more fit in the store and `unwritten_bytes` on its disk.
+    /// Whether an item of this size stays within the store's own limits.
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        let index = self.lock();
+        let used_bytes: u64 = index.items.values().map(|(_, item)| item.bytes).sum();
+        used_bytes + bytes <= self.size_bytes && index.items.len() < MAX_ITEMS
+    }
+
+    /// The items that retention may delete. The others count as used now.
+    pub(crate) fn unused_items(&self) -> Vec<(FileSet, FileFacts)> {
+        if self.lock().items.is_empty() {
+            return Vec::new();
+        }
+        let disk = read_space(&self.dir).unwrap_or_default().disk;
+        let links = self
+            .task_mounts
+            .list()
+            .flat_map(|task_mount| entries(&task_mount));
+        let lent: BTreeSet<String> = links
+            .filter_map(|link| Some(link.file_name()?.to_str()?.to_owned()))
+            .collect();
+        let CacheIndex { items, locked } = &mut *self.lock();
+        let mut unused = Vec::new();
+        for (id, (last_used, item)) in items {
+            if lent.contains(id) || locked.contains(id) {
+                *last_used = SystemTime::now();
+                continue;
+            }
+            let since = last_used
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
+            let facts = FileFacts {
+                disk,
+                bytes: item.bytes,
+                since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+                ..FileFacts::default()
+            };
+            let kind = FileKind::Cached(kind_of(&item.name), item.name.clone());
+            unused.push((
+                FileSet {
+                    job: JobId(0),
+                    kind,
+                },
+                facts,
+            ));
+        }
+        unused
+    }
+
+    /// Has retention make room for `bytes` more in the store, and for `unwritten_bytes` on its disk.
     pub(super) fn evict_to_fit(
         &self,
         bytes: u64,
         unwritten_bytes: u64,
     ) -> Result<(), PrepareError> {
         self.check_size(bytes)?;
-        loop {
-            let disk = rustix::fs::statvfs(&self.dir).map_err(|e| disk_error(e.into()))?;
-            let reserve = RESERVE_BYTES
-                .min(disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVE_DISK_DIVISOR);
-            let disk_has_space =
-                disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve + unwritten_bytes;
-            let mut index = self.lock();
-            let used_bytes: u64 = index.items.values().map(|(_, item)| item.bytes).sum();
-            let store_has_space =
-                used_bytes + bytes <= self.size_bytes && index.items.len() < MAX_ITEMS;
-            if disk_has_space && store_has_space {
-                return Ok(());
-            }
-
-            let task_mounts: Vec<PathBuf> = self.task_mounts.list().collect();
-            let oldest = index
-                .items
-                .iter()
-                .filter(|(id, _)| !index.is_used(id, &task_mounts))
-                .min_by_key(|(_, (last_used, _))| *last_used);
-            let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
-            else {
-                if !disk_has_space {
-                    return Err(PrepareError::node_error(DISK_IS_FULL));
-                }
-                let reason = STORE_IS_FULL.to_owned();
-                return Err(PrepareError::StoreFull { reason });
-            };
-            // Hold the item's lock instead of the index's, since deleting a dataset can take a long time.
-            index.locked.insert(id.clone());
-            drop(index);
-            let victim = ItemGuard {
-                store: self,
-                name,
-                id,
-            };
-            victim.delete().map_err(disk_error)?;
+        let space = read_space(&self.dir).map_err(disk_error)?;
+        let reserve = RESERVE_BYTES.min(space.total_bytes / RESERVE_DISK_DIVISOR);
+        let free_bytes = reserve.saturating_add(unwritten_bytes);
+        if space.free_bytes >= free_bytes && self.has_room_for(bytes) {
+            return Ok(());
         }
+        // Running tasks may take some of the new room at once.
+        let demand = SpaceDemand {
+            free_bytes: free_bytes.saturating_add(reserve / 4),
+            is_optional: false,
+        };
+        self.retention.make_room(&self.dir, demand, Some(bytes));
+        if read_space(&self.dir).map_err(disk_error)?.free_bytes < free_bytes {
+            self.retention.make_room(
+                &self.dir,
+                SpaceDemand {
+                    free_bytes,
+                    ..demand
+                },
+                None,
+            );
+        }
+        if read_space(&self.dir).map_err(disk_error)?.free_bytes < free_bytes {
+            return Err(PrepareError::node_error(DISK_IS_FULL));
+        }
+        if !self.has_room_for(bytes) {
+            let reason = STORE_IS_FULL.to_owned();
+            return Err(PrepareError::StoreFull { reason });
+        }
+        Ok(())
+    }
+}
+
+fn kind_of(name: &str) -> CacheKind {
+    if name.starts_with(super::environment::PREFIX) {
+        CacheKind::Environment
+    } else if name.starts_with("upload:") {
+        CacheKind::UploadArchive
+    } else {
+        CacheKind::Download
     }
 }
 
@@ -378,10 +437,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn eviction_is_lru_and_skips_items_in_use() {
+    fn items_in_use_are_not_offered_for_deletion() {
         let dir = tempfile::tempdir().unwrap();
         let size_bytes = 30;
-        let load = || CacheStore::load(dir.path(), size_bytes, EventSender::new().0).unwrap();
+        let load = || {
+            CacheStore::load(
+                dir.path(),
+                size_bytes,
+                EventSender::new().0,
+                RetentionHandle::detached(),
+            )
+            .unwrap()
+        };
         let add = |store: &CacheStore, name: &str, bytes| {
             fs::write(dir.path().join("new"), name).unwrap();
             store
@@ -398,16 +465,15 @@ mod tests {
             .create(berth_types::TaskKey::default())
             .unwrap();
         fs::write(task_mount.join(item_id("lent")), "").unwrap();
+        std::thread::sleep(Duration::from_millis(20));
         assert!(store.lock_item("used".into()).touch_if_present());
 
-        // Even after a restart, only the third item is evicted.
+        // The order of use survives a restart.
         let store = load();
-        add(&store, "new", 10).unwrap();
-        let is_cached = |name: &str| store.lock_item(name.into()).touch_if_present();
-        assert!(is_cached("lent"));
-        assert!(is_cached("used"));
-        assert!(!is_cached("idle"));
-        assert!(is_cached("new"));
+        let mut unused = store.unused_items();
+        unused.sort_by_key(|(_, facts)| facts.since_ms);
+        let kinds = ["idle", "used"].map(|name| FileKind::Cached(CacheKind::Download, name.into()));
+        assert!(unused.into_iter().map(|(set, _)| set.kind).eq(kinds));
 
         // An item that can never fit is the job's fault; one that is blocked by items in use is the node's.
         let too_large = add(&store, "never", size_bytes + 1).unwrap_err();

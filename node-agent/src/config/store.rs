@@ -17,6 +17,8 @@ pub struct CacheConfig {
     pub dir: PathBuf,
     /// The capacity of the store.
     pub size_bytes: u64,
+    /// How long an unused image, dataset or environment stays. `None` selects the default.
+    pub keep_for: Option<Duration>,
     /// The account that pulls and fetches run under if the agent is root.
     pub account: String,
     /// The container runtime, if any.
@@ -54,6 +56,7 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path) -> CacheConfig
             .absolute_path("dir")
             .map_or_else(|| data_dir.join("store"), PathBuf::from),
         size_bytes: table.bytes("size").unwrap_or(DEFAULT_SIZE_BYTES),
+        keep_for: table.duration("keep_for"),
         account: table
             .non_empty_text("account")
             .unwrap_or_else(|| "nobody".to_owned()),

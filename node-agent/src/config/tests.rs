@@ -281,6 +281,9 @@ fn disk_section_is_parsed_and_validated() {
     assert_eq!(empty.reserve, None);
     assert!(empty.dirs.is_empty() && empty.must_be_writable);
 
+    assert_eq!(parse_with("[disk]\nmax_log = 0").disk.max_log, Some(0));
+    assert_only_error("[disk]\nmax_log = 100", "disk.max_log: less than 64 KiB");
+
     let expected = "disk.dirs[0]: `scratch` is not absolute";
     assert_only_error("[disk]\ndirs = [\"scratch\"]", expected);
 }

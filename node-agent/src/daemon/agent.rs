@@ -53,7 +53,6 @@ use crate::metrics::AgentCounters;
 use crate::outputs::OutputSaver;
 use crate::task::logs::{LogServer, LogWriters};
 use crate::task::manifest::TaskManifest;
-use crate::task::retention::TaskDirRetention;
 use crate::task::socket::TaskOutbox;
 use crate::task::stacks::StackDumpHandler;
 use crate::task::usage::UsageSampler;
@@ -133,10 +132,8 @@ pub(crate) struct Agent {
     pub(crate) can_start_steps: bool,
     /// Idle timeout for terminals.
     pub(crate) terminal_idle: Duration,
-    /// `None` until the keeper has first listed its tasks, whose directories must not expire.
-    pub(super) retention: Option<TaskDirRetention>,
-    /// How many finished tasks' directories are kept, and for how long.
-    retention_limits: (usize, Duration),
+    /// Whether the keeper has listed its tasks since the agent started.
+    has_recovered: bool,
     notified_ready: bool,
 }
 
@@ -206,8 +203,7 @@ impl Agent {
             terminal_idle: config.terminal_idle,
             pending_report: AgentReport::default(),
             report_at: None,
-            retention: None,
-            retention_limits: (config.keep_tasks, config.keep_for),
+            has_recovered: false,
             notified_ready: false,
         })
     }
@@ -282,8 +278,7 @@ impl Agent {
             self.release(key);
         }
 
-        // Only on the first connection since the agent started.
-        if self.retention.is_none() {
+        if !std::mem::replace(&mut self.has_recovered, true) {
             self.recover_task_dirs(&tasks);
         }
         self.push_input(AgentInput::KeeperState { incarnation, tasks });
@@ -300,7 +295,7 @@ impl Agent {
         self.push_input(AgentInput::TaskExited { key, exit });
     }
 
-    /// Removes the mounts and scratch space of tasks that no longer run, and starts expiring task directories.
+    /// Removes the mounts and scratch space of tasks that no longer run.
     fn recover_task_dirs(&mut self, tasks: &[AdoptedTask]) {
         let live: Vec<TaskKey> = tasks
             .iter()
@@ -313,10 +308,6 @@ impl Agent {
         if let Some(scratch) = &self.preparer.scratch {
             scratch.keep_only(&live);
         }
-        let keeper_has = |key| tasks.iter().any(|task| task.key == key);
-        let (keep_tasks, keep_for) = self.retention_limits;
-        let retention = TaskDirRetention::open(&self.layout, keep_tasks, keep_for, keeper_has);
-        self.retention = Some(retention);
     }
 
     /// Records how the keeper isolates tasks. `cgroup` is the parent of the task cgroups.

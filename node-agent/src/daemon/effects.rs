@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_agent_core::{AgentEffect, Fence, TaskMetadata};
+use berth_agent_core::{AgentEffect, DirectiveRejection, Fence, TaskMetadata};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{TaskExit, TaskKey};
 
@@ -79,15 +79,17 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         } => agent.start_standby(key, order, has_process),
         AgentEffect::EndStandby { key } => agent.end_standby(key),
         AgentEffect::Build(effect) => agent.on_build_effect(effect),
-        AgentEffect::Disk(_) => {}
+        AgentEffect::Disk(effect) => agent.preparer.retention.on_effect(effect),
         AgentEffect::Probe(probe) => agent.probe_replica(probe),
         AgentEffect::RunCheck { check } => agent.run_check(check),
         AgentEffect::SendToTask { key, message } => agent.send_to_task(key, &message),
         AgentEffect::Disconnect { session: _ } => agent.drop_session(),
-        AgentEffect::Rejected { rejection, .. } => {
-            tracing::warn!(refusal = %rejection, "a directive is refused")
-        }
+        AgentEffect::Rejected { rejection, .. } => log_rejection(&rejection),
     }
+}
+
+fn log_rejection(rejection: &DirectiveRejection) {
+    tracing::warn!(refusal = %rejection, "a directive is refused");
 }
 
 fn renew_lease(agent: &mut Agent, lease_ms: u64) {
@@ -135,6 +137,7 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
         "task accepted"
     );
     agent.writers.set(key, true);
+    agent.preparer.retention.on_launched(key);
     let context = agent.launch_context(key.job);
     let preparer = Arc::clone(&agent.preparer);
     let writers = agent.writers.clone();

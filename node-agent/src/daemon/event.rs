@@ -2,7 +2,7 @@
 
 use berth_agent_core::{AgentInput, PrepareError, PreparedTask};
 use berth_proto::v1;
-use berth_types::TaskKey;
+use berth_types::{TaskExit, TaskKey};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::gpu::supervisor::ProbeUpdate;
@@ -44,6 +44,8 @@ pub(crate) enum AgentEvent {
         /// The process's start time, which tells reused PIDs apart.
         start_ticks: u64,
     },
+    /// The janitor has looked at the disk since this task failed.
+    ExitExamined(TaskKey, TaskExit),
     /// The metrics endpoint requests a snapshot.
     Scrape(oneshot::Sender<MetricsSnapshot>),
     /// A process has connected to the task socket and claims to belong to a task.

@@ -151,7 +151,6 @@ impl EventLoop {
         self.agent.counters.record_tick();
         self.watchdog.feed();
         self.agent.push_input(AgentInput::Tick);
-        self.agent.delete_expired_task_dirs();
         self.agent.outputs.tick();
         self.agent.publish_leader();
         if let Some(tasks) = self.agent.pipes.sample_connections() {
@@ -189,6 +188,7 @@ impl EventLoop {
             AgentEvent::MasterMessage { session, message } => {
                 self.on_master_message(session, *message)
             }
+            AgentEvent::ExitExamined(key, exit) => self.agent.on_exited(key, exit),
             AgentEvent::Disconnected { session } => self.agent.on_disconnected(session),
             AgentEvent::Prepared { key, result } => self.agent.on_prepared(key, result),
             AgentEvent::StandbyPrepared { key, result } => {
@@ -260,12 +260,15 @@ impl EventLoop {
         for reply in replies {
             match reply {
                 Reply::Spawned { key, pid, .. } if is_standby(key) => {
+                    self.agent.preparer.retention.on_launched(key);
                     self.agent.on_standby_spawned(key, pid)
                 }
                 Reply::Exited { key, exit } if is_standby(key) => {
                     self.agent.on_standby_exited(key, &exit.into())
                 }
-                Reply::Spawned { key, .. } if is_build(key) => {}
+                Reply::Spawned { key, .. } if is_build(key) => {
+                    self.agent.preparer.retention.on_launched(key)
+                }
                 Reply::Exited { key, exit } if is_build(key) => {
                     self.agent.on_build_exited(key, exit.into())
                 }
@@ -274,7 +277,7 @@ impl EventLoop {
                     self.agent
                         .push_input(AgentInput::Spawned { key, pid, at_ms });
                 }
-                Reply::Exited { key, exit } => self.agent.on_exited(key, exit.into()),
+                Reply::Exited { key, exit } => self.agent.on_process_exited(key, exit.into()),
                 Reply::Hello { .. }
                 | Reply::State { .. }
                 | Reply::Isolation { .. }
@@ -303,6 +306,9 @@ impl EventLoop {
     pub(super) fn on_keeper_connected(&mut self, keeper: Result<KeeperClient, KeeperClientError>) {
         match keeper {
             Ok(mut keeper) => {
+                for task in &keeper.tasks {
+                    self.agent.preparer.retention.on_launched(task.key);
+                }
                 let tasks = std::mem::take(&mut keeper.tasks)
                     .into_iter()
                     .map(to_core_task)

@@ -8,6 +8,7 @@ mod batch_pool;
 mod builds;
 mod checkpoints;
 mod compute_mode;
+mod disk;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;

@@ -28,6 +28,7 @@ use crate::layout::DataLayout;
 use crate::link::config_reload;
 use crate::link::dialler::LeaderDialler;
 use crate::metrics;
+use crate::retention::{RetentionHandle, RetentionInbox};
 use crate::task::mounts::TaskMounts;
 use crate::task::scratch::ScratchDirs;
 use crate::task::{directories, socket};
@@ -82,7 +83,9 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     let sysfs = config.sysfs.clone();
     infiniband::watch(sysfs.clone(), sender.clone()).map_err(io_error("start a thread"))?;
     interruption::watch(&config, sender.clone());
-    let preparer = build_preparer(&config, layout, accounts, tls.clone(), &program, &sender)?;
+    let limits = config.retention();
+    let (preparer, inbox) =
+        build_preparer(&config, layout, accounts, tls.clone(), &program, &sender)?;
     let acceptor = preparer.copies.acceptor().clone();
     let clock = SteadyClock::start();
     let mut agent = Agent::new(config, preparer, clock, program.clone(), sender.clone())
@@ -113,6 +116,7 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
         events: sender.clone(),
     };
     event_loop.on_keeper_connected(Ok(keeper));
+    (event_loop.agent.start_retention(limits, inbox)).map_err(io_error("watch the disk"))?;
     event_loop.agent.start_health_checks();
     host_load::watch(sender.clone());
     event_loop.agent.process_inputs();
@@ -136,12 +140,18 @@ fn build_preparer(
     tls: MasterDialler,
     program: &Path,
     sender: &EventSender,
-) -> Result<TaskPreparer, DaemonError> {
+) -> Result<(TaskPreparer, RetentionInbox), DaemonError> {
+    let (retention, inbox) = RetentionHandle::new(layout.root(), config.disk.reserve);
     let store_error =
         || io_error("keep images, uploads and datasets (see `[store]` of the configuration)");
     let store = Arc::new(
-        CacheStore::load(&config.store.dir, config.store.size_bytes, sender.clone())
-            .map_err(store_error())?,
+        CacheStore::load(
+            &config.store.dir,
+            config.store.size_bytes,
+            sender.clone(),
+            retention.clone(),
+        )
+        .map_err(store_error())?,
     );
     let copies = CheckpointCopier::start(
         &config.copies,
@@ -165,7 +175,8 @@ fn build_preparer(
         Some(dir) if is_service() => PathBuf::from(dir),
         _ => layout.root().join("run"),
     };
-    Ok(TaskPreparer {
+    let preparer = TaskPreparer {
+        retention,
         step_images: store.task_mounts.for_steps(),
         image_fetches: Default::default(),
         scratch: accounts
@@ -181,7 +192,8 @@ fn build_preparer(
         layout,
         accounts,
         copies,
-    })
+    };
+    Ok((preparer, inbox))
 }
 
 /// Links Slurm's commands to the `berth` binary next to the agent's, and returns its path on success.

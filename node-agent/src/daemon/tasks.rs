@@ -12,7 +12,7 @@ use crate::keeper::protocol::Request;
 use crate::launch::prepare::SpawnResult;
 use crate::task::manifest::TaskManifest;
 use crate::task::socket::{self, HelloClaim, TaskOutbox};
-use crate::task::{output, retention, signals, stacks, usage};
+use crate::task::{output, signals, stacks, usage};
 
 impl Agent {
     pub(super) fn on_prepared(
@@ -176,24 +176,12 @@ impl Agent {
     /// Lets the keeper drop an ended task's record, and starts the retention period of the task's directory.
     pub(crate) fn forget_task(&mut self, key: TaskKey) {
         self.outputs.archiver.add(key);
-        if let Some(retention) = &mut self.retention {
-            retention.keep(key);
-        }
+        self.preparer.retention.on_forgotten(key);
         match self.keeper_requests.last_mut() {
             Some(Request::Forget { keys }) => keys.push(key),
             _ => self
                 .keeper_requests
                 .push(Request::Forget { keys: vec![key] }),
-        }
-    }
-
-    pub(crate) fn delete_expired_task_dirs(&mut self) {
-        let Some(task_dirs) = &mut self.retention else {
-            return;
-        };
-        let due = task_dirs.take_expired(|key| self.outputs.archiver.is_unsaved(key));
-        if !due.is_empty() {
-            crate::blocking::spawn(move || retention::delete(due));
         }
     }
 

@@ -1,6 +1,7 @@
-//! Monitors free space on the disks that tasks need. The node stops accepting tasks before a disk fills up, so that
-//! running tasks can continue and their exits can be recorded.
+//! Drains the node while a disk that tasks need is hung or read-only, or while one in `disk.dirs` is full. The space on
+//! the data directory's disk is left to [retention](crate::retention).
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,14 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::DiskConfig;
 use crate::daemon::event::{AgentEvent, EventSender};
+use crate::retention::space_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const DEFAULT_RESERVE_BYTES: u64 = 1 << 30;
-/// Caps the default reserve at the disk size divided by this, so that small disks stay usable.
-const RESERVE_DISK_DIVISOR: u64 = 10;
-/// Applies to file systems with a fixed inode count. A task creates a handful of files when it starts.
-const MIN_FREE_INODES: u64 = 1_000;
-
 /// A disk whose `statvfs` takes longer is considered hung.
 const STATVFS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,14 +30,27 @@ pub(crate) fn watch(disk: &DiskConfig, data_dir: &Path, sender: EventSender) {
             .iter()
             .map(|dir| watched(dir, disk.must_be_writable)),
     );
+    let data_disk = data_dir.metadata().ok().map(|dir| dir.dev());
     let monitor = DiskMonitor {
         dirs,
         reserve: disk.reserve,
         interval: CHECK_INTERVAL,
         statvfs_timeout: STATVFS_TIMEOUT,
-        stat: |dir: &Path| statvfs(dir).ok(),
+        stat: move |dir: &Path| read_disk(dir, data_disk),
     };
     tokio::spawn(monitor.run(sender));
+}
+
+struct DiskReading {
+    stats: StatVfs,
+    has_data_dir: bool,
+}
+
+fn read_disk(dir: &Path, data_disk: Option<u64>) -> Option<DiskReading> {
+    Some(DiskReading {
+        stats: statvfs(dir).ok()?,
+        has_data_dir: Some(dir.metadata().ok()?.dev()) == data_disk,
+    })
 }
 
 /// A directory that tasks need.
@@ -61,9 +70,9 @@ struct DiskMonitor<A> {
     stat: A,
 }
 
-type PendingStat = JoinHandle<Option<StatVfs>>;
+type PendingStat = JoinHandle<Option<DiskReading>>;
 
-impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> DiskMonitor<A> {
+impl<A: Fn(&Path) -> Option<DiskReading> + Clone + Send + 'static> DiskMonitor<A> {
     async fn run(self, sender: EventSender) {
         let mut reported = Ok(());
         loop {
@@ -116,7 +125,7 @@ impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> DiskMonitor<A> {
 
 /// Checks one disk. The error says what is short, and how much is left.
 fn check_space(
-    disk: &StatVfs,
+    disk: &DiskReading,
     reserve: Option<u64>,
     was_full: bool,
     must_be_writable: bool,
@@ -124,7 +133,7 @@ fn check_space(
     if reserve == Some(0) {
         return Ok(());
     }
-    if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
+    if disk.stats.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return if must_be_writable {
             Err("cannot be written: its disk is mounted read-only".into())
         } else {
@@ -132,26 +141,10 @@ fn check_space(
         };
     }
 
-    let total = disk.f_blocks.saturating_mul(disk.f_frsize);
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let reserve = reserve.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / RESERVE_DISK_DIVISOR));
-    // Hysteresis: recovery needs a quarter more, so that the state does not flap with every log line.
-    let threshold = |min: u64| if was_full { min + min / 4 } else { min };
-    if free < threshold(reserve) {
-        let free_mib = free >> 20;
-        let reserve_mib = reserve >> 20;
-        return Err(format!(
-            "has {free_mib} MiB left on its disk, and {reserve_mib} MiB are kept free (`disk.reserve`)"
-        ));
+    if disk.has_data_dir {
+        return Ok(());
     }
-
-    let min_inodes = MIN_FREE_INODES.min(disk.f_files / RESERVE_DISK_DIVISOR);
-    // File systems that allocate inodes on demand report zero.
-    if disk.f_files > 0 && disk.f_favail < threshold(min_inodes) {
-        let left = disk.f_favail;
-        return Err(format!("has room for only {left} more files on its disk"));
-    }
-    Ok(())
+    space_of(0, &disk.stats).check(reserve, was_full)
 }
 
 #[cfg(test)]
@@ -163,8 +156,8 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn disk(size_gib: u64, free_bytes: u64) -> StatVfs {
-        StatVfs {
+    fn disk(size_gib: u64, free_bytes: u64) -> DiskReading {
+        let stats = StatVfs {
             f_bsize: 4_096,
             f_frsize: 4_096,
             f_blocks: size_gib * GIB / 4_096,
@@ -176,48 +169,28 @@ mod tests {
             f_fsid: 0,
             f_flag: StatVfsMountFlags::empty(),
             f_namemax: 255,
+        };
+        DiskReading {
+            stats,
+            has_data_dir: false,
         }
     }
 
     #[test]
-    fn disk_is_full_once_below_reserve() {
-        for (disk, reserve, was_full, fits) in [
-            // The default reserve is 1 GiB.
-            (disk(100, 2 * GIB), None, false, true),
-            (disk(100, GIB - 4_096), None, false, false),
-            // A full disk recovers only with a quarter more.
-            (disk(100, GIB), None, true, false),
-            (disk(100, 5 * GIB / 4), None, true, true),
-            // On a small disk, the reserve is a tenth of its size.
-            (disk(1, GIB / 8), None, false, true),
-            (disk(1, GIB / 12), None, false, false),
-            // A configured reserve replaces the default.
-            (disk(100, 2 * GIB), Some(5 * GIB), false, false),
-            (disk(100, 0), Some(0), false, true),
-        ] {
-            let result = check_space(&disk, reserve, was_full, true);
-            assert_eq!(result.is_ok(), fits, "{reserve:?} {was_full}: {result:?}");
-        }
-    }
-
-    #[test]
-    fn exhausted_inodes_and_read_only_mounts_are_detected() {
-        let files = |total, left| StatVfs {
-            f_files: total,
-            f_favail: left,
-            ..disk(100, 50 * GIB)
-        };
-        let check = |disk: &StatVfs| check_space(disk, None, false, true);
-        assert_eq!(check(&files(1 << 20, MIN_FREE_INODES)), Ok(()));
-        let reason = check(&files(1 << 20, MIN_FREE_INODES - 1)).unwrap_err();
-        assert_eq!(reason, "has room for only 999 more files on its disk");
-        let read_only = StatVfs {
-            f_flag: StatVfsMountFlags::RDONLY,
-            ..disk(100, 50 * GIB)
-        };
-        assert!(check(&read_only).is_err());
-        // A read-only mount is acceptable where tasks need not write.
+    fn read_only_mount_counts_only_where_tasks_must_write() {
+        let mut read_only = disk(100, 50 * GIB);
+        read_only.stats.f_flag = StatVfsMountFlags::RDONLY;
+        read_only.has_data_dir = true;
+        assert!(check_space(&read_only, None, false, true).is_err());
         assert_eq!(check_space(&read_only, None, false, false), Ok(()));
+    }
+
+    #[test]
+    fn space_on_the_data_directorys_disk_is_left_to_retention() {
+        let mut full = disk(100, 0);
+        assert!(check_space(&full, None, false, true).is_err());
+        full.has_data_dir = true;
+        assert_eq!(check_space(&full, None, false, true), Ok(()));
     }
 
     fn monitor<A>(dirs: &[&Path], reserve: u64, stat: A) -> DiskMonitor<A> {
@@ -238,7 +211,7 @@ mod tests {
     async fn error_names_full_directory() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = [Path::new("/does/not/exist"), dir.path()];
-        let stat = |dir: &Path| statvfs(dir).ok();
+        let stat = |dir: &Path| read_disk(dir, None);
         let (result, _) = monitor(&dirs, 1, stat).check(false).await;
         assert_eq!(result, Ok(()));
         let (result, _) = monitor(&dirs, u64::MAX / 2, stat).check(false).await;

@@ -27,6 +27,7 @@ use crate::launch::plan::{LaunchContext, LaunchPlan, PreparedResources, StdinSou
 use crate::launch::program::{self, NotRunnable};
 use crate::launch::{devices, job_certificate, legacy, slurm};
 use crate::layout::{DataLayout, INPUT_SOCKET};
+use crate::retention::RetentionHandle;
 use crate::task::directories::{self, MODE_PRIVATE};
 use crate::task::manifest::{self, TaskManifest};
 use crate::task::mounts::TaskMounts;
@@ -36,6 +37,8 @@ use crate::task::scratch::ScratchDirs;
 const VIRTUALENV_VARS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The mode for a directory whose permissions are left to the agent's umask.
 const MODE_BY_AGENT_UMASK: u32 = 0o777;
+
+const INHERITED_CHECKPOINT_LOST: &str = "the checkpoint that it was to continue from has expired, was deleted for lack of space, or is damaged";
 
 /// The request for the keeper, or a shell-style error if the program cannot be run.
 pub(crate) type SpawnResult = Result<Box<SpawnRequest>, NotRunnable>;
@@ -47,6 +50,7 @@ pub(crate) struct TaskPreparer {
     pub(crate) accounts: AccountResolver,
     pub(crate) copies: Arc<CheckpointCopier>,
     pub(crate) cache: NodeCache,
+    pub(crate) retention: RetentionHandle,
     /// Per-task secret files, kept in memory if the agent runs as a service.
     pub(crate) secrets: TaskMounts,
     /// Whether the node's GPUs are real rather than simulated.
@@ -89,6 +93,7 @@ impl TaskPreparer {
         launch: &LaunchTask,
         node: &LaunchContext,
     ) -> Result<(PreparedTask, SpawnResult), PrepareError> {
+        let _hold = self.retention.hold_for_preparation(launch.key);
         let launch = &*self.activate_environment(launch);
         let mut resources = self.prepare_resources(launch, node.standby == Some(Ok(())))?;
         if let Some(gpu_files) = &node.gpu_files {
@@ -156,9 +161,8 @@ impl TaskPreparer {
 
         let key = launch.key;
         let task_dir = self.layout.task_dir(key);
-        let mut manifest = self
-            .create_task_dirs(launch, account)
-            .map_err(directory_error(&task_dir))?;
+        let created = self.create_task_dirs(launch, account);
+        let mut manifest = created.map_err(directory_error(&task_dir))?;
         if let Some(scratch) = self.scratch.as_ref()
             && !is_standby(key)
             && !is_build(key)
@@ -203,6 +207,7 @@ impl TaskPreparer {
                 .save(&self.layout, key)
                 .map_err(directory_error(&task_dir))?;
         }
+        warnings.extend(lost_inheritance(&prepared));
         for warning in &warnings {
             manifest::log_notice(&self.layout, key, warning);
         }
@@ -256,6 +261,13 @@ impl TaskPreparer {
         directories::create_owned(&task_dir, account)?;
         Ok(manifest)
     }
+}
+
+/// The warning for a job that starts afresh although it was to continue from another job's checkpoint.
+fn lost_inheritance(prepared: &PreparedTask) -> Option<String> {
+    let is_lost =
+        prepared.resume.is_none() && prepared.damaged.iter().any(|lost| lost.epoch.0 == 0);
+    is_lost.then(|| INHERITED_CHECKPOINT_LOST.to_owned())
 }
 
 fn collect_resources(

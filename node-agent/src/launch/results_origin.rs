@@ -11,8 +11,8 @@ use berth_types::outputs::ResultsOrigin;
 
 use crate::impersonate::{as_account, open_regular};
 use crate::layout::DataLayout;
+use crate::task::directories;
 use crate::task::manifest::TaskManifest;
-use crate::task::retention;
 
 /// Beside an unpacked upload, so that both are deleted together.
 const ATTEMPTS_FILE: &str = "attempts";
@@ -46,7 +46,7 @@ pub(super) fn find(
         if !LOCAL_FILE_SYSTEMS.contains(&(found.ok()?.ok()?.f_type as u32)) {
             return Some(ResultsOrigin::Shared);
         }
-        attempts.extend(retention::numeric_names::<u32>(
+        attempts.extend(directories::numeric_names::<u32>(
             &layout.job_dir(launch.key.job),
         ));
     }

@@ -14,7 +14,7 @@ mod pull;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_agent_core::AgentInput;
 use berth_agent_protocol::Directive;
@@ -24,8 +24,7 @@ use berth_types::outputs::OutputOrder;
 use crate::checkpoint::copies::CheckpointCopier;
 use crate::launch::prepare::TaskPreparer;
 use crate::task::logs::LogWriters;
-use archiver::OutputArchiver;
-pub(crate) use archiver::SAVED_EXTENSION;
+pub(crate) use archiver::{OutputArchiver, SAVED_EXTENSION};
 pub(crate) use moved::MovedOutputs;
 pub(crate) use offer::OutputOffer;
 use pull::OutputPull;
@@ -33,7 +32,6 @@ use pull::OutputPull;
 /// An order lapses unless a leader repeats it within this time.
 const ORDER_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The event loop's side of this module. Nothing here blocks.
 #[derive(Debug)]
@@ -45,7 +43,6 @@ pub(crate) struct OutputSaver {
     pulls: BTreeMap<String, OutputPull>,
     /// The last session that has brought a directive.
     session: Option<u64>,
-    expiry_due: Instant,
 }
 
 impl OutputSaver {
@@ -56,7 +53,6 @@ impl OutputSaver {
             archiver: Arc::new(OutputArchiver::new(node, preparer.layout.clone(), writers)),
             pulls: BTreeMap::new(),
             session: None,
-            expiry_due: Instant::now(),
         }
     }
 
@@ -94,11 +90,6 @@ impl OutputSaver {
         self.archiver.tick();
         self.pulls
             .retain(|_, pull| pull.renewed.elapsed() < ORDER_LIFETIME);
-        if self.expiry_due <= Instant::now() {
-            self.expiry_due = Instant::now() + EXPIRY_INTERVAL;
-            let moved = Arc::clone(&self.copier.moved);
-            crate::blocking::spawn(move || moved.expire());
-        }
     }
 }
 

@@ -5,28 +5,35 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use berth_agent_core::retention::SpaceDemand;
 use berth_object_store::outputs::{ArchiveQuery, ArchiveReader, OutputArchives};
 use berth_object_store::{StoreClient, StoreError, StoreErrorKind};
-use berth_types::outputs::MOVED_RETENTION_MS;
-use berth_types::{CheckpointRecord, StoreCredentials, StoreOwner, StoreUrl};
+use berth_types::{CheckpointRecord, JobId, StoreCredentials, StoreOwner, StoreUrl};
 use sha2::{Digest, Sha256};
 
 use crate::checkpoint::files;
-use crate::clock::wall_ms;
 use crate::config::CopyConfig;
+use crate::retention::RetentionHandle;
 use crate::task::{directories, mounts};
 
 #[derive(Debug)]
 pub(crate) struct MovedOutputs {
     copies_dir: PathBuf,
     reserve_bytes: u64,
+    retention: RetentionHandle,
 }
 
 impl MovedOutputs {
-    pub(crate) fn new(config: &CopyConfig) -> io::Result<Self> {
+    pub(crate) fn new(config: &CopyConfig, retention: RetentionHandle) -> io::Result<Self> {
+        // A previous agent may have left a checkpoint half linked.
+        for dir in directories::entries(&config.dir.join("moved/checkpoints")) {
+            if dir.extension().is_some() {
+                directories::remove(&dir)?;
+            }
+        }
         Ok(Self {
+            retention,
             copies_dir: config.dir.canonicalize()?,
             // The reserve is meant for tasks' output, so a disk that is full of copies still takes some.
             reserve_bytes: config.reserve / 2,
@@ -62,8 +69,11 @@ impl MovedOutputs {
     }
 
     pub(super) fn check_room(&self) -> io::Result<()> {
-        let disk = rustix::fs::statvfs(&self.copies_dir)?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.reserve_bytes {
+        let demand = SpaceDemand {
+            free_bytes: self.reserve_bytes,
+            is_optional: true,
+        };
+        if !self.retention.ensure_room(&self.copies_dir, demand)? {
             return Err(io::Error::other(
                 "the receiving node has no room (see `copies.reserve`)",
             ));
@@ -93,23 +103,37 @@ impl MovedOutputs {
         berth_host::sync_dir(&self.dir("checkpoints"))
     }
 
-    pub(super) fn expire(&self) {
-        for dir in directories::entries(&self.dir("checkpoints")) {
-            if let Ok(moved) = dir.metadata().and_then(|dir| dir.modified())
-                && moved
-                    .elapsed()
-                    .is_ok_and(|age| age > Duration::from_millis(MOVED_RETENTION_MS))
-                && let Err(error) = directories::remove(&dir)
-            {
-                tracing::warn!(%error, "an expired checkpoint of another node cannot be deleted");
-            }
-        }
-        if self.dir("outputs").exists()
-            && let Err(error) = self
-                .archives()
-                .and_then(|archives| archives.prune(wall_ms(), MOVED_RETENTION_MS, ..))
-        {
-            tracing::warn!(%error, "expired outputs of other nodes cannot be deleted");
-        }
+    pub(crate) fn outputs_of(&self, job: JobId) -> PathBuf {
+        self.dir("outputs").join(format!("job-{job}"))
+    }
+
+    pub(crate) fn jobs_with_outputs(&self) -> impl Iterator<Item = JobId> + use<> {
+        directories::entries(&self.dir("outputs")).filter_map(|dir| {
+            dir.file_name()?
+                .to_str()?
+                .strip_prefix("job-")?
+                .parse()
+                .ok()
+                .map(JobId)
+        })
+    }
+
+    pub(crate) fn named_checkpoint(&self, name: &str) -> PathBuf {
+        self.dir("checkpoints").join(name)
+    }
+
+    /// The checkpoints with wanted names, each with the job that wrote it.
+    pub(crate) fn checkpoints(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<(JobId, String)> {
+        let describe = |dir: PathBuf| {
+            let name = dir
+                .file_name()?
+                .to_str()
+                .filter(|name| !name.contains('.') && is_wanted(name))?;
+            let (_, manifest) = files::read_manifest(&dir, None).ok()?;
+            Some((JobId(manifest.job), name.to_owned()))
+        };
+        directories::entries(&self.dir("checkpoints"))
+            .filter_map(describe)
+            .collect()
     }
 }

@@ -1,23 +1,23 @@
 //! Packs what `berth logs` and `berth fetch` would read of a task, under the task's account. All of it blocks.
 
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::{self, Write};
+use std::ops::Range;
 
 use berth_agent_core::{is_build, is_standby};
 use berth_object_store::outputs::ArchiveWriter;
+use berth_proto::CHUNK_BYTES;
 use berth_proto::v1::LogStream;
 use berth_types::{Rank, TaskKey};
 
 use crate::impersonate::as_account;
 use crate::layout::DataLayout;
 use crate::task::manifest::TaskManifest;
-use crate::task::{logs, results, retention};
+use crate::task::{directories, log_cap, logs, results};
 
 /// The tasks that have a directory, in order.
 pub(super) fn tasks_on_disk(layout: &DataLayout) -> Vec<TaskKey> {
-    let mut keys: Vec<TaskKey> = retention::scan_task_dirs(layout)
-        .into_iter()
-        .map(|(_, key)| key)
-        .collect();
+    let mut keys = directories::tasks_on_disk(layout);
     keys.retain(|key| !is_standby(*key) && !is_build(*key));
     keys.sort_unstable();
     keys
@@ -26,7 +26,7 @@ pub(super) fn tasks_on_disk(layout: &DataLayout) -> Vec<TaskKey> {
 /// Those of them that belong to the attempt of `key`.
 pub(super) fn attempt_on_disk(layout: &DataLayout, key: TaskKey) -> Vec<TaskKey> {
     let mut ranks: Vec<u32> =
-        retention::numeric_names(&layout.job_dir(key.job).join(key.epoch.to_string()));
+        directories::numeric_names(&layout.job_dir(key.job).join(key.epoch.to_string()));
     ranks.sort_unstable();
     ranks
         .into_iter()
@@ -50,15 +50,7 @@ pub(super) fn write_archive(
         (LogStream::Stderr, "stderr.log"),
     ] {
         match logs::open_range(layout, key, stream, &layout.task_dir(key).join(name)) {
-            Ok((mut file, range)) => archive.add(stream.into(), |out| {
-                let bytes = file
-                    .metadata()?
-                    .len()
-                    .min(range.end)
-                    .saturating_sub(range.start);
-                file.seek(SeekFrom::Start(range.start))?;
-                io::copy(&mut file.take(bytes), out).map(drop)
-            })?,
+            Ok((file, range)) => archive.add(stream.into(), |out| copy_log(&file, range, out))?,
             Err(Some(reason)) => archive.add(stream.into(), |_| Err(io::Error::other(reason)))?,
             Err(None) => {}
         }
@@ -77,6 +69,20 @@ pub(super) fn write_archive(
         }
     }
     archive.finish()
+}
+
+fn copy_log(file: &File, range: Range<u64>, out: &mut dyn Write) -> io::Result<()> {
+    let end = file.metadata()?.len().min(range.end);
+    let mut offset = range.start;
+    while offset < end {
+        let piece = log_cap::read_piece(file, offset, (end - offset).min(CHUNK_BYTES as u64))?;
+        if piece.data.is_empty() {
+            break;
+        }
+        out.write_all(&piece.data)?;
+        offset = piece.offset + piece.data.len() as u64;
+    }
+    Ok(())
 }
 
 /// The tasks on a node usually share a working directory, which only the first one's archive holds.

@@ -110,6 +110,7 @@ impl PullWorker {
 
         let mut failed = BTreeSet::new();
         let mut record = |job: u64, result: io::Result<()>| {
+            self.copier.retention.on_job_changed(JobId(job));
             if let Err(error) = result {
                 failed.insert(job);
                 lock(&self.progress).error = format!("job {job}: {error}");

@@ -6,10 +6,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 
 use berth_host::subprocess::Subprocess;
-use berth_types::UnixAccount;
+use berth_types::{Epoch, JobId, Rank, TaskKey, UnixAccount};
 use rustix::fs::Mode;
 use rustix::process::{geteuid, getuid};
 
@@ -47,6 +48,39 @@ pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .flatten()
         .flatten()
         .map(|entry| entry.path())
+}
+
+pub(crate) fn numeric_names<T: FromStr>(dir: &Path) -> Vec<T> {
+    entries(dir)
+        .filter_map(|path| path.file_name()?.to_str()?.parse().ok())
+        .collect()
+}
+
+fn tasks_of(layout: &DataLayout, job: JobId) -> impl Iterator<Item = TaskKey> + use<> {
+    let job_dir = layout.job_dir(job);
+    numeric_names(&job_dir)
+        .into_iter()
+        .flat_map(move |epoch: u32| {
+            let ranks = numeric_names(&job_dir.join(epoch.to_string()));
+            ranks.into_iter().map(move |rank| TaskKey {
+                job,
+                epoch: Epoch(epoch),
+                rank: Rank(rank),
+            })
+        })
+}
+
+/// The tasks that have a directory, in no order.
+pub(crate) fn tasks_on_disk(layout: &DataLayout) -> Vec<TaskKey> {
+    let jobs = numeric_names(&layout.tasks_dir()).into_iter();
+    jobs.flat_map(|job| tasks_of(layout, JobId(job))).collect()
+}
+
+/// The lowest rank of a job's newest attempt on this node.
+pub(crate) fn last_task_on_disk(layout: &DataLayout, job: JobId) -> Option<TaskKey> {
+    let tasks = tasks_of(layout, job)
+        .filter(|key| !berth_agent_core::is_standby(*key) && !berth_agent_core::is_build(*key));
+    tasks.max_by_key(|key| (key.epoch, std::cmp::Reverse(key.rank)))
 }
 
 /// Locks down everything that user accounts must not see, then lets them traverse the data directory.

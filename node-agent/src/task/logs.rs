@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use berth_agent_core::retention::FileKind;
 use berth_object_store::outputs::{ArchivePiece, ArchiveQuery};
 use berth_proto::v1::{self, LogStream};
 use berth_types::TaskKey;
@@ -20,6 +20,8 @@ use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::impersonate::{as_account, open_regular};
 use crate::layout::DataLayout;
 use crate::outputs::MovedOutputs;
+use crate::retention::deletion_log;
+use crate::task::log_cap::{self, LogPiece};
 use crate::task::manifest::{STDERR, STDOUT, TaskManifest};
 use crate::task::{output, results};
 
@@ -48,6 +50,16 @@ impl LogWriters {
     pub(crate) fn contains(&self, key: TaskKey) -> bool {
         let tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tasks.contains(&key)
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    /// In order.
+    pub(crate) fn list(&self) -> Vec<TaskKey> {
+        let tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks.iter().copied().collect()
     }
 }
 
@@ -275,12 +287,17 @@ impl LogReader {
             if !is_live
                 && let Some(error) = self.files.iter().find_map(|log| log.open_error.clone())
             {
-                return Err(ReadError::Failed(error));
+                let deleted = self.explain(deleted_results).await;
+                return Err(ReadError::Failed(deleted.unwrap_or(error)));
             }
             if !is_live && !any_opened {
                 let dir = self.layout.task_dir(self.key).display().to_string();
-                let reason = format!("no output of this task is left on its node ({dir})");
-                return Err(ReadError::Failed(reason));
+                let reason = self
+                    .explain(|layout, key| deletion_log::explain_task(layout, key, "logs"))
+                    .await;
+                return Err(ReadError::Failed(reason.unwrap_or_else(|| {
+                    format!("no output of this task is left on its node ({dir})")
+                })));
             }
             if !self.follow || (!is_live && any_opened_before) {
                 return Ok(());
@@ -306,7 +323,18 @@ impl LogReader {
         line.await.ok()?
     }
 
+    /// Looks up why the task's files are missing.
+    async fn explain(&self, look_up: fn(&DataLayout, TaskKey) -> Option<String>) -> Option<String> {
+        let (layout, key) = (self.layout.clone(), self.key);
+        crate::blocking::spawn(move || look_up(&layout, key))
+            .await
+            .ok()?
+    }
+
     async fn send_results(&mut self) -> Result<(), ReadError> {
+        if let Some(reason) = self.explain(deleted_results).await {
+            return Err(ReadError::Failed(reason));
+        }
         let manifest = TaskManifest::load(&self.layout, self.key).map_err(ReadError::failed)?;
         let mut chunks = results::stream_archive(manifest);
         let mut offset = 0;
@@ -332,8 +360,22 @@ impl LogReader {
             offset: request.offset,
             tail_bytes: request.tail_bytes,
         };
-        let mut reader = crate::blocking::spawn(move || moved.read(&query))
-            .await
+        let layout = self.layout.clone();
+        let open = move || {
+            let deleted = || {
+                deletion_log::explain(
+                    &layout,
+                    query.key.job,
+                    &FileKind::MovedOutputs,
+                    "its saved logs and results",
+                )
+            };
+            moved
+                .read(&query)
+                .map_err(|reason| deleted().unwrap_or(reason))
+        };
+        let opened = crate::blocking::spawn(open).await;
+        let mut reader = opened
             .map_err(ReadError::failed)?
             .map_err(ReadError::Failed)?;
         loop {
@@ -417,14 +459,13 @@ impl LogReader {
         while self.files[index].offset < end {
             let LogFile { offset, stream, .. } = self.files[index];
             let max_bytes = self.wait_for_credit().await?.min(end - offset);
-            let chunk = read_chunk(Arc::clone(&file), start + offset, max_bytes).await?;
-            let read = chunk.len() as u64;
-            if read == 0 {
+            let piece = read_chunk(Arc::clone(&file), start + offset, max_bytes).await?;
+            if piece.data.is_empty() {
                 break;
             }
-            self.credit_bytes -= read;
-            self.files[index].offset += read;
-            self.send_chunk(stream, offset, chunk).await?;
+            self.files[index].offset = self
+                .send_on_credit(stream, piece.offset - start, piece.data.into())
+                .await?;
             sent = true;
         }
         Ok(sent)
@@ -441,6 +482,18 @@ impl LogReader {
         }
         Ok(self.credit_bytes.min(MAX_CHUNK_BYTES))
     }
+}
+
+/// Says that a task's results were deleted early, if they were.
+fn deleted_results(layout: &DataLayout, key: TaskKey) -> Option<String> {
+    if !layout.task_dir(key).exists() {
+        return deletion_log::explain_task(layout, key, "results");
+    }
+    let work_dir = PathBuf::from(TaskManifest::load(layout, key).ok()?.exec_setup.work_dir);
+    if !work_dir.starts_with(layout.job_dir(key.job)) || work_dir.exists() {
+        return None;
+    }
+    deletion_log::explain(layout, key.job, &FileKind::Upload, "the job's results")
 }
 
 /// Opens a stream's file and returns the task's byte range in it. Errors carry a message only for custom output files.
@@ -481,16 +534,12 @@ pub(crate) fn open_range(
 }
 
 /// Reads on a blocking thread, because the disk may be slow.
-async fn read_chunk(file: Arc<File>, offset: u64, max_bytes: u64) -> Result<Bytes, ReadError> {
-    let reading = crate::blocking::spawn(move || -> Result<Bytes, ReadError> {
-        let mut chunk = vec![0; usize::try_from(max_bytes).unwrap_or(0)];
-        let read = file
-            .read_at(&mut chunk, offset)
-            .map_err(ReadError::failed)?;
-        chunk.truncate(read);
-        Ok(Bytes::from(chunk))
-    });
-    reading.await.map_err(ReadError::failed)?
+async fn read_chunk(file: Arc<File>, offset: u64, max_bytes: u64) -> Result<LogPiece, ReadError> {
+    let reading = crate::blocking::spawn(move || log_cap::read_piece(&file, offset, max_bytes));
+    reading
+        .await
+        .map_err(ReadError::failed)?
+        .map_err(ReadError::failed)
 }
 
 /// The last message to a reader. `error` is empty on success.

@@ -2,12 +2,12 @@
 
 pub(crate) mod directories;
 mod limit_warning;
+pub(crate) mod log_cap;
 pub(crate) mod logs;
 pub(crate) mod manifest;
 pub(crate) mod mounts;
 pub(crate) mod output;
 pub(crate) mod results;
-pub(crate) mod retention;
 pub(crate) mod scratch;
 pub(crate) mod signals;
 pub(crate) mod socket;

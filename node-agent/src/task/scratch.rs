@@ -32,7 +32,7 @@ const GIB: u64 = 1 << 30;
 /// Manages the temporary directories of all attempts on this node.
 #[derive(Clone, Debug)]
 pub(crate) struct ScratchDirs {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// Parent of the private `/dev/shm` directories. `None` if jobs share the node's.
     shm: Option<PathBuf>,
     /// Whether jobs get a private `/tmp`.
@@ -107,6 +107,10 @@ impl ScratchDirs {
         stats.map_or(0, |stats| stats.f_blocks * stats.f_frsize / GIB * GIB)
     }
 
+    pub(crate) fn attempt_dir(&self, key: TaskKey) -> PathBuf {
+        self.dir.join(attempt_dir_name(key))
+    }
+
     /// Creates a task's directories and records them in its manifest. Processes forked from a standby (a preloaded
     /// Python interpreter) cannot enter a mount namespace, so an attempt that begins with one keeps the node's
     /// `/dev/shm` and `/tmp`.
@@ -116,7 +120,7 @@ impl ScratchDirs {
         has_standby: bool,
         manifest: &mut TaskManifest,
     ) -> io::Result<()> {
-        let attempt_dir = self.dir.join(attempt_dir_name(launch.key));
+        let attempt_dir = self.attempt_dir(launch.key);
         let scratch = attempt_dir.join("scratch");
         // The attempt's first task decides which directories are private. Later ones use those that exist.
         let may_create = !scratch.exists() && !has_standby;

@@ -51,13 +51,42 @@ pub(super) fn claim(
     )
 }
 
+/// Claims the directory of a checkpoint whose upload begins, so that it expires even if the masters are lost before
+/// its commit. The commit repeats a claim that fails.
+pub(crate) fn claim_in_background(shared: &MasterContext, checkpoint: &StoreUrl) {
+    let (Some(site), Some(job_dir)) = (
+        &shared.object_store.site,
+        job_dir_above(&checkpoint.to_string()),
+    ) else {
+        return;
+    };
+    let location = site_location(site);
+    let cluster_id = shared.cluster_id();
+    let context = shared.clone();
+    shared.stores.runtime.spawn(async move {
+        let work = move |store: &StoreClient, _: &StoreUrl| claim(store, &job_dir, cluster_id);
+        let _ = with_store(
+            &context,
+            location,
+            StorePurpose::Maintenance,
+            REQUEST_TIMEOUT,
+            work,
+        )
+        .await;
+    });
+}
+
+fn job_dir_above(checkpoint: &str) -> Option<StoreUrl> {
+    let (job_dir, _) = checkpoint.rsplit_once("/epoch-")?;
+    StoreUrl::parse(job_dir).ok()
+}
+
 /// The job's directory that holds a durable checkpoint.
 pub(crate) fn job_dir_of(record: &CheckpointRecord) -> Option<StoreUrl> {
     if !record.is_durable() {
         return None;
     }
-    let (job_dir, _) = record.path.rsplit_once("/epoch-")?;
-    StoreUrl::parse(job_dir).ok()
+    job_dir_above(&record.path)
 }
 
 /// Sweeps periodically while this master leads. Never returns.

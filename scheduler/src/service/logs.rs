@@ -198,8 +198,7 @@ impl LogRelay {
             return Err(self.connection_gone());
         };
         if !data.error.is_empty() {
-            let hint =
-                "the files are kept in the agent's data directory until the job is forgotten";
+            let hint = "a node keeps a task's files for the agent's `keep_for` and `keep_tasks`, and less if its disk fills";
             let status = api_status(ErrorKind::NotFound, "LOG_UNREADABLE", data.error, hint);
             return Err(status);
         }

@@ -1,17 +1,21 @@
 //! Puts the keys of object stores into orders as they leave the master, and into the master's own requests.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_agent_protocol::{Directive, TaskStores};
 use berth_replica::object_store::may_use_store;
-use berth_types::{NodeSpec, StoreAccess, StoreLocation, StoreOwner};
+use berth_types::{JobId, NodeSpec, StoreAccess, StoreLocation, StoreOwner};
 
 use super::secrets::{load_keys_for_tasks, missing_key};
+use crate::object_store::retention::claim_in_background;
 use crate::shared::MasterContext;
 
 /// How soon a node gets the site's rotated keys.
 const SITE_REFRESH: Duration = Duration::from_secs(30);
+/// Beyond this many, a session forgets which jobs it has claimed the directories of, and claims them again.
+const MAX_CLAIMED_JOBS: usize = 1_024;
 
 /// Decrypts a user's settings and checks their endpoint, or fills in the site's. Reads small files.
 pub(crate) fn unseal(shared: &MasterContext, sealed: &StoreAccess) -> Result<StoreAccess, String> {
@@ -40,6 +44,7 @@ pub(super) struct SessionStores {
     node: NodeSpec,
     sent_site: Option<StoreAccess>,
     site_due: Instant,
+    claimed: BTreeSet<JobId>,
 }
 
 impl SessionStores {
@@ -48,10 +53,20 @@ impl SessionStores {
             node,
             sent_site: None,
             site_due: Instant::now(),
+            claimed: BTreeSet::new(),
         }
     }
 
     pub(super) fn fill(&mut self, shared: &MasterContext, directive: &mut Directive) {
+        for order in &directive.uploads {
+            if self.claimed.len() >= MAX_CLAIMED_JOBS {
+                self.claimed.clear();
+            }
+            let is_sites = order.target.access.owner == StoreOwner::Site;
+            if is_sites && order.shard.index == 0 && self.claimed.insert(order.job) {
+                claim_in_background(shared, &order.target.url);
+            }
+        }
         for_each_access(directive, |access| self.unseal_or_deny(shared, access));
         directive.site_store = self.changed_site_store(shared).map(Box::new);
     }

@@ -7,6 +7,7 @@ mod bucket;
 mod checkpoints;
 mod cli;
 mod datasets;
+mod disk;
 mod frameworks;
 mod hardware;
 mod harness;

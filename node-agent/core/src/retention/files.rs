@@ -53,9 +53,8 @@ pub struct FileFacts {
     pub is_empty: bool,
     /// An object store has the task's logs and results, or the newest checkpoint.
     pub is_saved: bool,
-    /// The task has results in the data directory.
+    /// The task has results in the data directory, or an `output` file in the upload.
     pub has_results: bool,
-    pub is_fetched: bool,
 }
 
 /// What the loss of files costs, cheapest first.
@@ -69,7 +68,7 @@ pub(super) enum Tier {
     Checkpoints,
     /// Logs of the earlier attempts of unfinished jobs.
     UnfinishedLogs,
-    /// Results that are neither saved nor fetched, and files of unknown jobs.
+    /// Results that no store has, and checkpoints of unknown jobs. A node cannot know whether a fetch has succeeded.
     Results,
 }
 
@@ -97,10 +96,10 @@ pub(super) struct Context {
 
 impl FileFacts {
     pub(super) fn results_tier(&self) -> Tier {
-        match (self.has_results, self.is_saved, self.is_fetched) {
-            (false, _, _) | (true, true, _) => Tier::Spare,
-            (true, false, true) => Tier::Logs,
-            (true, false, false) => Tier::Results,
+        if self.has_results && !self.is_saved {
+            Tier::Results
+        } else {
+            Tier::Spare
         }
     }
 }

@@ -12,6 +12,8 @@ const ANSWER_TIMEOUT_MS: u64 = 2_000;
 /// Collects the jobs that end meanwhile into one query. While space is short, it is also the pause between questions
 /// about an unfinished job.
 const QUERY_PAUSE_MS: u64 = 1_000;
+/// Where jobs keep ending, some question is always open. The node then waits for answers only this long.
+const MAX_SETTLE_MS: u64 = 100;
 /// The longest pause between questions about an unfinished job.
 const MAX_REVIEW_PAUSE_MS: u64 = 60_000;
 
@@ -45,7 +47,10 @@ pub(super) struct Owners {
     asked: BTreeSet<JobId>,
     query_id: u64,
     asked_ms: u64,
+    answered_ms: u64,
     reviewed_ms: u64,
+    /// Since when `settle` has been waiting.
+    settling_since_ms: Option<u64>,
     is_reviewing: bool,
     is_urgent: bool,
     pub(super) is_leader_silent: bool,
@@ -89,7 +94,11 @@ impl Owners {
             self.review(now_ms, QUERY_PAUSE_MS);
         }
         self.is_urgent |= !self.to_ask.is_empty();
-        self.is_leader_silent || !is_asking(self)
+        if !is_asking(self) {
+            return true;
+        }
+        let since_ms = *self.settling_since_ms.get_or_insert(now_ms);
+        self.is_leader_silent || self.answered_ms >= since_ms + MAX_SETTLE_MS
     }
 
     fn review(&mut self, now_ms: u64, pause_ms: u64) {
@@ -132,6 +141,8 @@ impl Owners {
             return Vec::new();
         }
         self.is_leader_silent = false;
+        self.answered_ms = now_ms;
+        self.settling_since_ms.take_if(|_| self.to_ask.is_empty());
         // The pause counts from the review's end, or a node with a slow leader would never stop waiting.
         if std::mem::take(&mut self.is_reviewing) {
             self.reviewed_ms = now_ms;

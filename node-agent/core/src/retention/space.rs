@@ -65,10 +65,18 @@ impl DiskSpace {
         self.free_inodes < 2 * self.min_inodes()
     }
 
-    pub(super) fn wants_cleaning(&self, reserve: Option<u64>) -> bool {
+    /// Files give way while less than this is free.
+    pub fn cleaning_level(&self, reserve: Option<u64>) -> u64 {
+        if reserve == Some(0) {
+            return 0;
+        }
         let headroom = HEADROOM_BYTES.min(self.total_bytes / HEADROOM_DISK_DIVISOR);
-        let wanted = with_hysteresis(self.reserve(reserve)).saturating_add(headroom);
-        reserve != Some(0) && (self.free_bytes < wanted || self.lacks_inodes())
+        with_hysteresis(self.reserve(reserve)).saturating_add(headroom)
+    }
+
+    pub(super) fn wants_cleaning(&self, reserve: Option<u64>) -> bool {
+        self.free_bytes < self.cleaning_level(reserve)
+            || (reserve != Some(0) && self.lacks_inodes())
     }
 
     /// How much a cleaning should free. 0 if inodes are short, since files of any size help then.
@@ -82,12 +90,18 @@ impl DiskSpace {
 
     /// How much of each log is kept. `configured` is `disk.max_log`, where 0 leaves only the limit that the disk sets.
     pub fn log_cap(&self, configured: Option<u64>, is_strict: bool) -> u64 {
+        // Some file systems report no size.
+        let total_bytes = if self.total_bytes == 0 {
+            u64::MAX
+        } else {
+            self.total_bytes
+        };
         let cap = match configured {
-            None if is_strict => DEFAULT_LOG_CAP_BYTES.min(self.total_bytes / 16),
+            None if is_strict => DEFAULT_LOG_CAP_BYTES.min(total_bytes / 16),
             None | Some(0) => u64::MAX,
             Some(bytes) => bytes,
         };
-        cap.min(self.total_bytes / 4).max(MIN_LOG_CAP_BYTES)
+        cap.min(total_bytes / 4).max(MIN_LOG_CAP_BYTES)
     }
 
     /// How much of each running task's log is kept while the disk is short.

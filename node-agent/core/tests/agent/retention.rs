@@ -131,10 +131,6 @@ fn files_give_way_cheapest_first_and_then_the_writer_is_stopped() {
         is_saved: true,
         ..with_results(20)
     };
-    let fetched = FileFacts {
-        is_fetched: true,
-        ..with_results(20)
-    };
     let order = [
         (
             set(0, Cached(CacheKind::Download, "image".into())),
@@ -145,7 +141,7 @@ fn files_give_way_cheapest_first_and_then_the_writer_is_stopped() {
         (set(3, OlderCheckpoints), sized(20)),
         (set(3, Checkpoints), sized(20)),
         (task(4), sized(20)),
-        (task(5), fetched),
+        (set(5, Checkpoints), sized(20)),
         (task(6), sized(20)),
         (set(7, Upload), sized(20)),
         (task(7), with_results(20)),
@@ -187,6 +183,32 @@ fn growing_job_is_stopped_and_not_the_largest() {
         node.run(10_000);
         assert_eq!((node.stopped, node.drain), (vec![JobId(2)], None));
     }
+}
+
+#[test]
+fn filler_is_stopped_although_a_question_about_some_job_is_always_open() {
+    let mut node = SimulatedNode::new();
+    node.write(1, 950);
+    for job in 2..50 {
+        node.keep(task(job), sized(0));
+        node.now_ms += 10;
+        if let Some(step) = node
+            .retention
+            .next_step(node.now_ms, &node.space(), &|_| false)
+        {
+            // The next job ends before the answer arrives.
+            node.keep(task(job + 100), sized(0));
+            let is_cut = matches!(step, RetentionStep::CutLogs(_));
+            node.execute(step);
+            if is_cut {
+                let survey = node
+                    .retention
+                    .next_step(node.now_ms, &node.space(), &|_| false);
+                node.execute(survey.unwrap());
+            }
+        }
+    }
+    assert_eq!(node.stopped, [JobId(1)]);
 }
 
 #[test]

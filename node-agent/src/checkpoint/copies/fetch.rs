@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use berth_agent_core::retention::SpaceDemand;
 use berth_proto::v1;
 use berth_proto::v1::checkpoint_piece::Kind;
 use berth_proto::v1::copies_client::CopiesClient;
@@ -91,7 +92,25 @@ impl CheckpointCopier {
         let disk_error =
             |e: std::io::Error| FetchError::Transient(format!("the disk for copies: {e}"));
         self.store.abandon(record.key(job));
-        if !self.store.has_space(record.bytes).map_err(disk_error)? {
+        let is_optional = self.transfers().urgent_fetches == 0;
+        let mut reserve_bytes = self.store.reserve_bytes;
+        if is_optional {
+            // A spare copy that gave way at once would be ordered again and again.
+            reserve_bytes = reserve_bytes.max(
+                self.retention
+                    .cleaning_level(self.dir())
+                    .map_err(disk_error)?,
+            );
+        }
+        let demand = SpaceDemand {
+            free_bytes: record.bytes.saturating_add(reserve_bytes),
+            is_optional,
+        };
+        if !self
+            .retention
+            .ensure_room(self.dir(), demand)
+            .map_err(disk_error)?
+        {
             let reason = format!("no room for {} bytes more", record.bytes);
             return Err(FetchError::Transient(reason));
         }

@@ -23,6 +23,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,7 @@ use berth_object_store::CancellationToken;
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
 use berth_tls::{ConnectionInfo, MasterDialler, NodeAcceptor, PeerAuth};
-use berth_types::{AccessRole, CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey};
+use berth_types::{AccessRole, CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, JobId};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
@@ -41,6 +42,7 @@ use crate::config::{CopyConfig, join_host_port};
 use crate::daemon::event::{AgentEvent, EventSender};
 use crate::layout::DataLayout;
 use crate::outputs::{MovedOutputs, OutputOffer};
+use crate::retention::RetentionHandle;
 use crate::task::mounts::TaskMounts;
 use fetch::FetchError;
 pub(crate) use fetch::{DIAL_TIMEOUT, IDLE_TIMEOUT};
@@ -64,6 +66,7 @@ pub(crate) struct CheckpointCopier {
     pub(crate) address: String,
     pub(crate) offer: Arc<OutputOffer>,
     pub(crate) moved: Arc<MovedOutputs>,
+    pub(crate) retention: RetentionHandle,
     events: EventSender,
     /// Limits background copying to one checkpoint at a time.
     background_slot: Arc<Semaphore>,
@@ -126,8 +129,9 @@ impl CheckpointCopier {
 
         let acceptor = NodeAcceptor::new(tls.clone()).allow_users();
         let server_acceptor = acceptor.clone();
+        let retention = cache.retention.clone();
         let offer = Arc::new(OutputOffer::new(layout.clone()));
-        let moved = Arc::new(MovedOutputs::new(config)?);
+        let moved = Arc::new(MovedOutputs::new(config, retention.clone())?);
         let service = CopyService {
             offer: Arc::clone(&offer),
             moved: Arc::clone(&moved),
@@ -155,6 +159,7 @@ impl CheckpointCopier {
             address,
             offer,
             moved,
+            retention,
             events,
             background_slot: Arc::new(Semaphore::new(1)),
             upload_slots: Semaphore::new(MAX_UPLOADS),
@@ -197,6 +202,7 @@ impl CheckpointCopier {
                 match copier.fetch(&order) {
                     Ok(_) => {
                         tracing::info!(%job, step, "a checkpoint was copied here");
+                        copier.retention.on_job_changed(job);
                         copier.report_inventory();
                     }
                     Err(
@@ -221,9 +227,23 @@ impl CheckpointCopier {
         crate::blocking::spawn(move || {
             for key in keys {
                 copier.store.remove(key);
+                copier.retention.on_job_changed(key.job);
             }
             copier.report_inventory();
         });
+    }
+
+    /// Blocks.
+    pub(crate) fn delete_copies_of(&self, job: JobId) {
+        for key in self.store.list().into_iter().filter(|key| key.job == job) {
+            self.store.remove(key);
+        }
+        self.report_inventory();
+    }
+
+    /// Has a directory for each job with copies.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.store.dir
     }
 
     fn transfers(&self) -> MutexGuard<'_, TransferState> {

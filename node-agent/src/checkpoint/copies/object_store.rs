@@ -52,6 +52,7 @@ impl CheckpointCopier {
         tokio::spawn(async move {
             let _permit = copier.upload_slots.acquire().await;
             let CheckpointKey { job, step, .. } = order.key();
+            let path = order.shard.record.path.clone().into();
             let uploader = Arc::clone(&copier);
             let uploading =
                 crate::blocking::spawn(move || uploader.upload(&order, owner, cancellation));
@@ -69,7 +70,10 @@ impl CheckpointCopier {
                 Some(failure) => {
                     tracing::warn!(%job, step, reason = failure.reason, "a checkpoint cannot be uploaded")
                 }
-                None => tracing::info!(%job, step, "a checkpoint was uploaded"),
+                None => {
+                    tracing::info!(%job, step, "a checkpoint was uploaded");
+                    copier.retention.on_uploaded(job, path);
+                }
             }
             copier
                 .events

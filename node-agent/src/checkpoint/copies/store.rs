@@ -11,9 +11,9 @@ use crate::checkpoint::files::{self, CheckpointError};
 
 #[derive(Debug)]
 pub(super) struct CopyDirectory {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// Disk space that copies must leave free.
-    reserve_bytes: u64,
+    pub(super) reserve_bytes: u64,
 }
 
 impl CopyDirectory {
@@ -84,12 +84,6 @@ impl CopyDirectory {
                 None
             }
         }
-    }
-
-    pub(super) fn has_space(&self, bytes: u64) -> std::io::Result<bool> {
-        let disk = rustix::fs::statvfs(&self.dir)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        Ok(free >= bytes.saturating_add(self.reserve_bytes))
     }
 
     /// Creates an empty directory for a download.

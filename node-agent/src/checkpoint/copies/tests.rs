@@ -23,7 +23,15 @@ fn start_node(dir: &Path, name: &str, tls: MasterDialler) -> Arc<CheckpointCopie
     };
     let data_dir = config.dir.with_extension("agent");
     let (events, _) = EventSender::new();
-    let cache = Arc::new(CacheStore::load(&data_dir, 0, events.clone()).unwrap());
+    let cache = Arc::new(
+        CacheStore::load(
+            &data_dir,
+            0,
+            events.clone(),
+            crate::retention::RetentionHandle::detached(),
+        )
+        .unwrap(),
+    );
     let layout = DataLayout::new(data_dir);
     CheckpointCopier::start(&config, tls, "127.0.0.1", layout, cache, events).unwrap()
 }

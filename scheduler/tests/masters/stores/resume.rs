@@ -10,8 +10,21 @@ use berth_types::{CheckpointRecord, JobSpec, TaskExit, TaskInventory};
 use super::{DAY_MS, StoreCluster, WEIGHTS, manifest, path_of, sha256, spec_from};
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    expect_error, ok, spec, submission, submit, wait_until_finished, with_deadline,
+    expect_error, job, ok, spec, submission, submit, wait_until_finished, with_deadline,
 };
+
+/// A job's directory is claimed before any commit, so that it expires even if the masters are lost first.
+async fn wait_for_claim(job_dir: &std::path::Path) {
+    let is_claimed = || {
+        let mut files = std::fs::read_dir(job_dir).into_iter().flatten().flatten();
+        files.any(|file| {
+            file.file_name()
+                .to_string_lossy()
+                .starts_with("berth-cluster-")
+        })
+    };
+    until_true("the directory is claimed", is_claimed).await;
+}
 
 fn requeue(n: u64, spec: &JobSpec, source: u64) -> v1::SubmitRequest {
     let mut request = submission(n, spec);
@@ -111,6 +124,8 @@ async fn requeue_finds_a_checkpoint_committed_after_the_jobs_end() {
     };
     agent.report(vec![running, verified]).await;
     let order = next_order(&mut agent, |directive| directive.uploads).await;
+    let submitted_ms = job(&mut jobs, id).await.submitted_ms;
+    wait_for_claim(&path_of(&cluster.job_dir("ada", id, submitted_ms))).await;
 
     cluster.cancel(id).await;
     let exit = TaskExit {
