@@ -1,6 +1,6 @@
 //! Changes to a job, for [`Client::change`](crate::Client::change).
 
-use berth_proto::v1::change_job_request::{Change, Hold, Release, Requeue};
+use berth_proto::v1::change_job_request::{Change, Hold, Release, Requeue, Rollback};
 
 /// Keeps a job from starting.
 pub fn hold() -> Change {
@@ -15,6 +15,11 @@ pub fn hold_for_owner() -> Change {
 /// Ends a hold.
 pub fn release() -> Change {
     Change::Release(Release {})
+}
+
+/// Takes a job back to the checkpoint of `step`, and holds it if `hold`.
+pub fn rollback(step: u64, hold: bool) -> Change {
+    Change::Rollback(Rollback { step, hold })
 }
 
 /// Puts a job back into its queue, and holds it there if `hold`.

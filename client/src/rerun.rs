@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_api::rerun::{self, JobReader, ListedJobs, ReadFuture};
-pub use berth_api::rerun::{REQUEUE_OF, RerunOptions};
+pub use berth_api::rerun::{REQUEUE_OF, RerunOptions, overwrite_warning};
 use berth_types::{JobFilter, JobId, JobSpec, JobView};
 
 use crate::client::Client;

@@ -102,6 +102,7 @@ fn checkpoint_value(checkpoint: &CheckpointSpec) -> Value {
         "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
         "resume": checkpoint.resume,
         "from_jobs": from_jobs,
+        "from_step": checkpoint.inherits.as_ref().and_then(|inherited| inherited.chosen_step),
         "from": checkpoint.from,
     })
 }

@@ -174,6 +174,7 @@ pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Check
     if !real.starts_with(dir) || !real.is_file() {
         return Err(CheckpointError::InvalidPath(file.path.clone()));
     }
+    super::opened::count_own_open(dir);
     let handle = open_canonical(&real).map_err(file_error())?;
     let metadata = handle.metadata().map_err(file_error())?;
     if metadata.len() != file.bytes {

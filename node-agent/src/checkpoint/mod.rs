@@ -3,4 +3,5 @@
 pub(crate) mod copies;
 pub(crate) mod files;
 pub(crate) mod hash_cache;
+pub(crate) mod opened;
 pub(crate) mod shards;

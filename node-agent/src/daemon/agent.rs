@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::attach::pipes::PipeTable;
 use crate::attach::steps;
+use crate::checkpoint::opened;
 use crate::config::{DaemonConfig, DiskConfig, HealthTestConfig, HooksConfig, RunAs};
 use crate::daemon::batch_pool::BatchPool;
 use crate::daemon::builds::BuildProcesses;
@@ -261,7 +262,7 @@ impl Agent {
         self.sweep_builds(&mut tasks);
         for task in &mut tasks {
             if let AdoptedPhase::Ended(exit) = &mut task.phase {
-                self.mark_warm_start(task.key, exit);
+                self.explain_failure(task.key, exit);
             }
             self.pending_spawns.remove(&task.key);
             self.writers.set(task.key, is_running(task));
@@ -284,8 +285,28 @@ impl Agent {
         self.push_input(AgentInput::KeeperState { incarnation, tasks });
     }
 
+    /// Adds to a failed task's exit reason what the leader needs to find the cause.
+    fn explain_failure(&self, key: TaskKey, exit: &mut TaskExit) {
+        let was_opened = opened::stop_watching(key);
+        if exit.code == 0 {
+            return;
+        }
+        let has_opened =
+            was_opened.unwrap_or_else(|| opened::has_marker(&self.layout.task_dir(key)));
+        let facts = [
+            (self.was_warm_started(key), TaskExit::WARM_START),
+            (has_opened, TaskExit::OPENED_CHECKPOINT),
+        ];
+        for (_, fact) in facts.into_iter().filter(|(holds, _)| *holds) {
+            exit.reason = match exit.reason.as_str() {
+                "" => fact.to_owned(),
+                reason => format!("{reason}; {fact}"),
+            };
+        }
+    }
+
     pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
-        self.mark_warm_start(key, &mut exit);
+        self.explain_failure(key, &mut exit);
         tracing::debug!(
             target: "requests",
             job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason,

@@ -151,18 +151,9 @@ impl Agent {
         });
     }
 
-    /// Adds to a failed task's exit reason that it was warm-started, if it was.
-    pub(super) fn mark_warm_start(&self, key: TaskKey, exit: &mut TaskExit) {
-        if exit.code == 0 {
-            return;
-        }
+    pub(super) fn was_warm_started(&self, key: TaskKey) -> bool {
         let marker = self.layout.task_dir(key).join(WARM_START_MARKER);
-        if marker.symlink_metadata().is_ok() {
-            exit.reason = match exit.reason.as_str() {
-                "" => TaskExit::WARM_START.to_owned(),
-                reason => format!("{}; {reason}", TaskExit::WARM_START),
-            };
-        }
+        marker.symlink_metadata().is_ok()
     }
 
     /// Removes standbys from the keeper's task list and kills them. The leader will request them again.

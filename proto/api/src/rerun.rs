@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 
-use berth_types::inheritance::CheckpointInheritance;
+use berth_types::inheritance::{CheckpointInheritance, InheritedCheckpoint};
 use berth_types::{
     AllocationKind, ApiError, DependencyKind, ErrorKind, IndexRanges, JobDependency, JobFilter,
     JobId, JobSpec, JobState, JobView, MAX_PAGE_SIZE,
@@ -60,12 +60,29 @@ pub struct RerunOptions<'a> {
     pub fresh: bool,
     /// The `--set` assignments that the caller applies to the new spec.
     pub overrides: &'a [String],
+    /// Whether a completed job, or every element of an array, goes on from its last checkpoint.
+    pub continues: bool,
+    /// The step of the checkpoint to go back to.
+    pub step: Option<u64>,
 }
 
 impl RerunOptions<'_> {
     /// True if the new job does not simply continue the old one.
     pub fn differs(&self) -> bool {
         self.fresh || !self.overrides.is_empty()
+    }
+
+    /// True if the owner has said which checkpoint to go on from.
+    pub fn chooses_checkpoint(&self) -> bool {
+        self.continues || self.step.is_some()
+    }
+
+    /// True if the settings make it a job to which no earlier checkpoint belongs.
+    fn discards_checkpoints(&self) -> bool {
+        self.fresh
+            || ["array", "parameters", "checkpoint.from"]
+                .iter()
+                .any(|key| self.sets(key))
     }
 
     /// True if an assignment is to this key, or to one below it.
@@ -105,9 +122,13 @@ fn check_requeueable(job: &JobView, options: RerunOptions<'_>) -> Result<(), Api
         let hint = "`Jobs.Change` with `requeue` restarts it under the same id";
         return Err(refusal(format!("job {} has not ended", job.id), hint));
     }
-    if job.state == JobState::Completed && !options.differs() {
-        let hint =
-            "--fresh runs it again, --set with changes, and `berth submit` with its current files";
+    if options.chooses_checkpoint() && options.discards_checkpoints() {
+        let message = "a job cannot both go on from a checkpoint and start anew".to_owned();
+        let hint = "--continue and --step exclude --fresh, and --set of array, parameters or checkpoint.from";
+        return Err(refusal(message, hint));
+    }
+    if job.state == JobState::Completed && !options.differs() && !options.chooses_checkpoint() {
+        let hint = "--fresh runs it again, --set with changes, and `berth submit` with its current files; --continue goes on from its last checkpoint";
         return Err(refusal(format!("job {} has completed", job.id), hint));
     }
     let message = if job.spec.is_orphan_stub() {
@@ -128,6 +149,19 @@ fn check_requeueable(job: &JobView, options: RerunOptions<'_>) -> Result<(), Api
     Err(refusal(message, SUBMIT_HINT))
 }
 
+/// Tells the owner if a completed job starts from its beginning, and so may overwrite the checkpoints of its first run.
+pub fn overwrite_warning(job: &JobView, options: RerunOptions<'_>) -> Option<String> {
+    let starts_over = job.state == JobState::Completed && !options.chooses_checkpoint();
+    let has_checkpoints = job.newest_checkpoint().is_some() || job.spec.array.is_some();
+    let watch = job.spec.checkpoint.watch.as_ref()?;
+    (starts_over && has_checkpoints && !options.fresh && !options.sets("checkpoint.watch")).then(|| {
+        format!(
+            "the new job starts from its beginning, and may overwrite {}. To go on from the last checkpoint instead, cancel it and add --continue",
+            watch.pattern
+        )
+    })
+}
+
 /// Returns the spec with which a finished job runs again. An element becomes a one-element array, and an array
 /// keeps only its incomplete elements. `resubmitted` maps dependencies that were also resubmitted to their new ids.
 pub async fn rerun_spec<R: JobReader>(
@@ -140,8 +174,9 @@ pub async fn rerun_spec<R: JobReader>(
     check_requeueable(job, options)?;
     // Other indices or parameters make it another array, to which no earlier result belongs.
     let is_other_array = options.sets("array") || options.sets("parameters");
-    let starts_over = job.state == JobState::Completed || is_other_array;
-    let fresh = options.fresh || starts_over || options.sets("checkpoint.from");
+    let is_completed = job.state == JobState::Completed;
+    let starts_over = (is_completed && !options.chooses_checkpoint()) || is_other_array;
+    let fresh = starts_over || options.discards_checkpoints();
     let mut spec = match job.element {
         Some(element) => reader.read_job(element.array).await?.spec.as_submitted(),
         None => job.spec.as_submitted(),
@@ -156,23 +191,18 @@ pub async fn rerun_spec<R: JobReader>(
         }
         array.indices = match job.element {
             Some(element) => IndexRanges::from_sorted([element.index]),
-            None if starts_over => array.indices.clone(),
+            None if starts_over || is_completed || options.continues => array.indices.clone(),
             None => unfinished_indices(reader, job, &array.indices).await?,
         };
     }
 
-    let from_jobs = if fresh {
-        Vec::new()
+    spec.checkpoint.inherits = if fresh {
+        None
     } else {
-        checkpoint_sources(reader, job, &spec).await?
+        inheritance(reader, job, &spec, options).await?
     };
-    spec.checkpoint.inherits = (!from_jobs.is_empty()).then(|| {
-        Arc::new(CheckpointInheritance {
-            from_jobs,
-            ..CheckpointInheritance::default()
-        })
-    });
-    set_requeue_variable(&mut spec, job, fresh);
+    // A framework's own checkpoints may be later than the chosen one.
+    set_requeue_variable(&mut spec, job, fresh || options.step.is_some());
     renew_past_deadline(&mut spec, job, now_ms);
 
     // The original's begin time and workflow do not carry over.
@@ -192,6 +222,44 @@ pub async fn rerun_spec<R: JobReader>(
         origin.terminal = None;
     }
     Ok(spec)
+}
+
+async fn inheritance<R: JobReader>(
+    reader: &R,
+    job: &JobView,
+    spec: &JobSpec,
+    options: RerunOptions<'_>,
+) -> Result<Option<Arc<CheckpointInheritance>>, R::Error> {
+    let from_jobs = checkpoint_sources(reader, job, spec, options).await?;
+    let wanted = spec
+        .array
+        .as_ref()
+        .map_or(1, |array| array.indices.iter().count());
+    // A completed element without a checkpoint would start anew, and overwrite its results.
+    if options.chooses_checkpoint() && from_jobs.len() < wanted {
+        let (message, hint) = match wanted {
+            1 => (
+                format!("job {} has no checkpoint", job.id),
+                "--fresh runs it from its beginning",
+            ),
+            _ => (
+                format!(
+                    "only {} of the {wanted} elements of array {} have a checkpoint",
+                    from_jobs.len(),
+                    job.id
+                ),
+                "name the elements, as in `berth requeue ID_3`",
+            ),
+        };
+        return Err(refusal(message, hint));
+    }
+    Ok((!from_jobs.is_empty()).then(|| {
+        Arc::new(CheckpointInheritance {
+            from_jobs,
+            chosen_step: options.step,
+            ..CheckpointInheritance::default()
+        })
+    }))
 }
 
 /// A deadline that has passed would force the rerun onto on-demand nodes, so it gets as long as `ended` had.
@@ -254,15 +322,29 @@ async fn checkpoint_sources<R: JobReader>(
     reader: &R,
     job: &JobView,
     spec: &JobSpec,
+    options: RerunOptions<'_>,
 ) -> Result<Vec<JobId>, R::Error> {
+    let has_step = |job: &JobView| {
+        let checkpoints = InheritedCheckpoint::from_job(job);
+        checkpoints
+            .iter()
+            .any(|checkpoint| Some(checkpoint.record.step) == options.step)
+    };
     let Some(array) = &spec.array else {
-        let last = last_run(reader, job).await?;
+        let last = last_run(reader, job, options).await?;
+        // The owner has read the step in the list of the job that they name.
+        if has_step(job) {
+            return Ok(vec![job.id]);
+        }
         if last.newest_checkpoint().is_none() {
             return Ok(Vec::new());
         }
         return Ok(vec![last.id]);
     };
 
+    if job.element.is_some() && has_step(job) {
+        return Ok(vec![job.id]);
+    }
     let array_id = job.element.map_or(job.id, |element| element.array);
     let first = reader.read_job(array_id).await?;
     let mut runs = later_runs(reader, &first).await?;
@@ -271,7 +353,8 @@ async fn checkpoint_sources<R: JobReader>(
     runs.push(first);
     let mut elements = Vec::new();
     for run in &runs {
-        let states = vec![JobState::Failed, JobState::Cancelled, JobState::TimedOut];
+        let mut states = vec![JobState::Failed, JobState::Cancelled, JobState::TimedOut];
+        states.extend(options.chooses_checkpoint().then_some(JobState::Completed));
         elements.extend(elements_in_states(reader, run.id, states).await?);
     }
     // Elements that were cancelled before they started have no record of what they had inherited.
@@ -290,7 +373,11 @@ async fn checkpoint_sources<R: JobReader>(
 }
 
 /// Returns the last job in the chain that resumed from this one. Resuming from an earlier one would overwrite its work.
-async fn last_run<R: JobReader>(reader: &R, job: &JobView) -> Result<JobView, R::Error> {
+async fn last_run<R: JobReader>(
+    reader: &R,
+    job: &JobView,
+    options: RerunOptions<'_>,
+) -> Result<JobView, R::Error> {
     let mut last = job.clone();
     if job.newest_checkpoint().is_none() {
         return Ok(last);
@@ -310,7 +397,7 @@ async fn last_run<R: JobReader>(reader: &R, job: &JobView) -> Result<JobView, R:
     let id = job.id;
     let successor = last.id;
     match last.state {
-        JobState::Completed => Err(refusal(
+        JobState::Completed if !options.chooses_checkpoint() => Err(refusal(
             format!("job {id} went on as job {successor}, which has completed"),
             "--fresh runs it once more",
         )),

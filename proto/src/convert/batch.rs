@@ -297,6 +297,10 @@ impl TryFrom<Change> for JobChange {
             Change::Hold(_) => Self::Hold,
             Change::Release(_) => Self::Release,
             Change::Requeue(requeue) => Self::Requeue { hold: requeue.hold },
+            Change::Rollback(rollback) => Self::Rollback {
+                step: rollback.step,
+                hold: rollback.hold,
+            },
             Change::Limit(limit) => Self::Limit(limit),
             Change::Step(text) => Self::Step(text),
             Change::TimeLimitMs(limit_ms) => Self::TimeLimit {

@@ -45,18 +45,23 @@ convert! {
     }
     encode {
         from_jobs: value.inherits.as_ref().map_or_else(Vec::new, |inherits| inherits.from_jobs.to_wire()),
+        from_step: value.inherits.as_ref().and_then(|inherits| inherits.chosen_step),
     }
-    decode { inherits: decode_inheritance(wire.from_jobs) }
+    decode { inherits: decode_inheritance(wire.from_jobs, wire.from_step) }
 }
 
-fn decode_inheritance(from_jobs: Vec<u64>) -> Option<Arc<CheckpointInheritance>> {
+fn decode_inheritance(
+    from_jobs: Vec<u64>,
+    chosen_step: Option<u64>,
+) -> Option<Arc<CheckpointInheritance>> {
     if from_jobs.is_empty() {
         return None;
     }
     Some(Arc::new(CheckpointInheritance {
         from_jobs: from_jobs.into_iter().map(JobId).collect(),
-        // Looked up by the master that receives the submission.
-        checkpoints: Vec::new(),
+        chosen_step,
+        // The rest is looked up by the master that receives the submission.
+        ..CheckpointInheritance::default()
     }))
 }
 

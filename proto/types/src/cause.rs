@@ -67,6 +67,8 @@ impl AttemptEnd {
     pub const STORE_OUTAGE: &str = "its object store is unavailable";
     pub const FROM_LOST: &str =
         "it has `checkpoint.from`, but all its checkpoints are missing or damaged";
+    pub const CHOSEN_LOST: &str =
+        "the checkpoints that it was to go on from are missing or damaged";
 
     /// Follows the reason of a task that has filled its node's disk, from cluster version 20 on.
     pub const NO_RESTART: &str = "; a restart would fill it again";
@@ -79,7 +81,7 @@ impl AttemptEnd {
 
     /// True if the attempt was stopped because it would have trained from scratch.
     pub fn is_from_lost(&self) -> bool {
-        matches!(self, Self::NotStarted { reason } if reason.starts_with(Self::FROM_LOST))
+        matches!(self, Self::NotStarted { reason } if reason.starts_with(Self::FROM_LOST) || reason.starts_with(Self::CHOSEN_LOST))
     }
 
     /// True if the attempt could not start for an outage of an object store.
@@ -232,6 +234,8 @@ pub struct ExitFlags {
     pub stop: Option<StopScope>,
     /// The process failed after a warm start: it was forked from a standby, which had already imported its libraries.
     pub was_warm: bool,
+    /// The process failed after its task had opened the checkpoint that it resumed from.
+    pub opened_checkpoint: bool,
     /// A code above 128 stands for a signal, and is not the program's own.
     pub was_signalled: bool,
     /// The kernel killed a process at the task's own memory limit.
@@ -255,6 +259,7 @@ impl ExitFlags {
         Self {
             stop,
             was_warm: reason.contains(TaskExit::WARM_START),
+            opened_checkpoint: reason.contains(TaskExit::OPENED_CHECKPOINT),
             was_signalled: reason.contains("signal"),
             exceeded_memory: reason.contains(TaskExit::OVER_MEMORY_LIMIT),
             was_root_refused: reason.contains(TaskExit::ROOT_REFUSED),
@@ -268,6 +273,7 @@ impl TaskExit {
     pub const STOPPED: &str = "stopped by the scheduler";
     pub const STOPPED_ALONE: &str = "stopped by the scheduler: its attempt goes on without it";
     pub const WARM_START: &str = "it started from a standby";
+    pub const OPENED_CHECKPOINT: &str = "it had opened its checkpoint";
     pub const OVER_MEMORY_LIMIT: &str = "out of memory: it used up";
     pub const ROOT_REFUSED: &str = "is root, which runs no tasks";
     pub const FILLED_DISK: &str = "stopped for filling the node's disk";

@@ -17,6 +17,13 @@ pub struct CheckpointInheritance {
     /// The checkpoints of `from_jobs`, each job's newest first. Set by the master that receives the submission, never
     /// by a client.
     pub checkpoints: Vec<InheritedCheckpoint>,
+    /// The step that the owner has gone back to. `checkpoints` then has none after it.
+    #[serde(default)]
+    pub chosen_step: Option<u64>,
+    /// Without these checkpoints the job fails, since a start from scratch would overwrite what it was to continue. Set
+    /// by the master.
+    #[serde(default)]
+    pub must_resume: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +140,7 @@ impl CheckpointInheritance {
             return Some(Self {
                 from_jobs: vec![newest.job],
                 checkpoints: own,
+                ..*self
             });
         }
         let shared = with_index(None);
@@ -142,11 +150,38 @@ impl CheckpointInheritance {
         Some(Self {
             from_jobs: Vec::new(),
             checkpoints: shared,
+            ..*self
         })
     }
 }
 
+/// Says which steps a job has instead of `step`, and how to go on.
+pub fn no_such_step(
+    job: JobId,
+    step: u64,
+    steps: impl IntoIterator<Item = u64>,
+) -> (String, String) {
+    let steps = Vec::from_iter(steps.into_iter().map(|step| step.to_string()));
+    let hint = if steps.is_empty() {
+        "it has no checkpoint at all; leave the step out".to_owned()
+    } else {
+        format!("choose one of the steps {}", steps.join(", "))
+    };
+    (format!("job {job} has no checkpoint of step {step}"), hint)
+}
+
 impl JobSpec {
+    /// True if the job must fail rather than start without the checkpoint that it was submitted with.
+    pub fn must_resume(&self) -> bool {
+        let inherits = self.checkpoint.inherits.as_ref();
+        !self.checkpoint.from.is_empty() || inherits.is_some_and(|inherits| inherits.must_resume)
+    }
+
+    /// The step of another job that this one goes back to.
+    pub fn chosen_step(&self) -> Option<u64> {
+        self.checkpoint.inherits.as_ref()?.chosen_step
+    }
+
     pub fn inherited_checkpoints(&self) -> &[InheritedCheckpoint] {
         self.checkpoint
             .inherits

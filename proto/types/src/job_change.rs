@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_version::{
-    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE, RULES_SINCE,
+    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, RELEASE_0_6, REQUESTS_SINCE, RULES_SINCE,
 };
 use crate::{
     AnytimeSettings, Epoch, IndexRanges, JobUpdate, PreStartSettings, SignalTarget, StepExit,
@@ -50,6 +50,12 @@ pub enum JobChange {
     Update(Box<JobUpdate>),
     /// A change whose caller the masters have verified to be an admin.
     ByAdmin(AdminChange),
+    /// Discards the checkpoints after that of `step`, and requeues the job.
+    Rollback {
+        step: u64,
+        /// Also holds the job.
+        hold: bool,
+    },
 }
 
 /// A hold or release by an admin. Stored in the log, so variants are append-only.
@@ -84,6 +90,7 @@ impl JobChange {
         }
         let resizes = |pre_start: &PreStartSettings| pre_start.node_count.is_some();
         match self {
+            JobChange::Rollback { .. } => RELEASE_0_6,
             JobChange::Revise(pre_start) if resizes(pre_start) => RELEASE_0_5,
             JobChange::Update(update) if update.pre_start.as_ref().is_some_and(resizes) => {
                 RELEASE_0_5

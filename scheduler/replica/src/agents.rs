@@ -373,6 +373,13 @@ impl AgentTracker {
 
     /// Tells the nodes that run the job that its checkpoint is recorded.
     fn acknowledge_checkpoint(&mut self, state: &State, job: JobId, record: &CheckpointRecord) {
+        // The nodes would delete an older checkpoint for it, which may be the chosen one.
+        if state
+            .job(job)
+            .is_some_and(|job| job.has_rolled_back(record.epoch))
+        {
+            return;
+        }
         let copies = state.speculations_of(job);
         let mut nodes: BTreeSet<_> = copies.map(|(_, copy)| copy.task.placement.node).collect();
         if let Some(attempt) = current_attempt(state, job, record.epoch) {

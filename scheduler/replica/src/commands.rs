@@ -111,6 +111,7 @@ fn needs_live_job(request: &Request) -> bool {
     matches!(
         change,
         JobChange::Requeue { .. }
+            | JobChange::Rollback { .. }
             | JobChange::ByAdmin(AdminChange::RequeueAndHold)
             | JobChange::TimeLimit { .. }
             | JobChange::BeginStep(_)

@@ -160,6 +160,8 @@ impl WorldLayout {
             rendered.set_port(port);
         }
         amend(&mut rendered);
+        let resume_from = checkpoint_stores::resume_records(state, job, attempt);
+        checkpoint_stores::mark_rollback(job, &resume_from, &mut rendered);
         let ports = world::task_ports(spec, attempt);
         let groups = groups_of(job, attempt);
         let epoch = format_args!("epoch-{}", attempt.epoch);
@@ -175,7 +177,7 @@ impl WorldLayout {
             envs: world::take_envs(&mut rendered),
             checkpoint_dir: checkpoint_subdir(&rendered.checkpoint_dir, job, epoch),
             rendered,
-            resume_from: checkpoint_stores::resume_records(state, job, attempt),
+            resume_from,
             addresses: addresses.into(),
             peers: peers_of(&groups, &ports),
             secrets: super::secrets::for_job(state, spec),

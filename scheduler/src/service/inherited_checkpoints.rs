@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use berth_api::{Request, Response};
-use berth_types::cluster_version::RELEASE_0_5;
-use berth_types::inheritance::{InheritedCheckpoint, MAX_SOURCES};
-use berth_types::{ApiError, JobSpec, JobView, ValidationError};
+use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
+use berth_types::inheritance::{InheritedCheckpoint, MAX_SOURCES, no_such_step};
+use berth_types::{ApiError, JobSpec, JobState, JobView, ValidationError};
 use futures_util::future::join_all;
 
 use super::store_probes::SubmissionStores;
@@ -32,6 +32,9 @@ pub(super) async fn resolve(
     let Some(mut inherits) = spec.checkpoint.inherits.take().map(Arc::unwrap_or_clone) else {
         return Ok(());
     };
+    if inherits.chosen_step.is_some() {
+        super::admission::require_version(shared, RELEASE_0_6).await?;
+    }
     let count = inherits.from_jobs.len();
     if count > MAX_SOURCES {
         let message = format!("{count} elements have checkpoints, and {MAX_SOURCES} are the limit");
@@ -41,6 +44,7 @@ pub(super) async fn resolve(
 
     // The sources share one limit. In a large array, each loses its older checkpoints, which are only a fallback.
     let max_per_job = MAX_SOURCES / count.max(1);
+    let mut must_resume = inherits.chosen_step.is_some();
     let mut seen_indices = BTreeSet::new();
     for jobs in inherits.from_jobs.chunks(LOOKUP_BATCH) {
         let lookups = Vec::from_iter(jobs.iter().map(|&job| shared.call(Request::GetJob { job })));
@@ -56,24 +60,46 @@ pub(super) async fn resolve(
         }
         refresh_sources(stores, shared, spec, &mut sources).await?;
         for source in &sources {
-            let checkpoints = InheritedCheckpoint::from_job(source).into_iter();
-            if checkpoints.as_slice().is_empty() && !source.checkpoints.is_empty() {
-                let message = format!("no checkpoint of job {} has reached its store", source.id);
-                let hint =
-                    "try again if the last is still being uploaded, or use `berth requeue --fresh`";
-                return Err(invalid(message, hint));
-            }
-            inherits.checkpoints.extend(checkpoints.take(max_per_job));
+            let checkpoints = checkpoints_of(source, inherits.chosen_step)?;
+            inherits
+                .checkpoints
+                .extend(checkpoints.into_iter().take(max_per_job));
+            must_resume |= source.state == JobState::Completed;
         }
     }
+    let version = shared.cluster_version.load(Ordering::Relaxed);
+    inherits.must_resume = must_resume && version >= RELEASE_0_6;
     // Older masters would drop it from their state, and from the submission's hash.
-    if shared.cluster_version.load(Ordering::Relaxed) < RELEASE_0_5 {
+    if version < RELEASE_0_5 {
         for checkpoint in &mut inherits.checkpoints {
             checkpoint.used_ms = 0;
         }
     }
     spec.checkpoint.inherits = Some(Arc::new(inherits));
     Ok(())
+}
+
+/// The source's checkpoints from the chosen step back, newest first.
+fn checkpoints_of(
+    source: &JobView,
+    chosen_step: Option<u64>,
+) -> Result<Vec<InheritedCheckpoint>, ApiError> {
+    let mut checkpoints = InheritedCheckpoint::from_job(source);
+    if checkpoints.is_empty() && !source.checkpoints.is_empty() {
+        let message = format!("no checkpoint of job {} has reached its store", source.id);
+        let hint = "try again if the last is still being uploaded, or use `berth requeue --fresh`";
+        return Err(invalid(message, hint));
+    }
+    if let Some(step) = chosen_step {
+        let steps = checkpoints.iter().map(|checkpoint| checkpoint.record.step);
+        let Some(later) = steps.clone().position(|other| other == step) else {
+            let (message, hint) = no_such_step(source.id, step, steps);
+            let error = ValidationError::new("spec.checkpoint.from_step", message, hint);
+            return Err(ApiError::validation("INVALID_JOB", vec![error]));
+        };
+        checkpoints.drain(..later);
+    }
+    Ok(checkpoints)
 }
 
 /// A source must be a finished job of the same user, and correspond to the new job or to one of its elements.

@@ -219,6 +219,7 @@ impl v1::jobs_server::Jobs for JobsService {
 fn audit_action(change: Option<&Change>) -> &'static str {
     match change {
         Some(Change::Hold(_)) => "hold",
+        Some(Change::Rollback(_)) => "rollback",
         Some(Change::Release(_)) => "release",
         Some(Change::Requeue(_)) => "requeue",
         Some(Change::Limit(_)) => "limit",

@@ -19,7 +19,7 @@ use crate::shared::MasterContext;
 
 const REDACTED_TEXT: &str = "only its owner and admins see more";
 /// Events whose texts the scheduler writes from names and numbers alone.
-const PUBLIC_EVENTS: [&str; 22] = [
+const PUBLIC_EVENTS: [&str; 23] = [
     "job.signalled",
     "job.amended",
     "job.resized",
@@ -34,6 +34,7 @@ const PUBLIC_EVENTS: [&str; 22] = [
     "job.scaled",
     "job.limited",
     "job.requeued",
+    "job.rolled_back",
     "job.importing",
     "job.imported",
     "job.idle",

@@ -9,7 +9,7 @@ use berth_proto::convert::decode_key;
 use berth_proto::v1;
 use berth_state::apply::Rejection;
 use berth_tls::LeafCert;
-use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
 use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -52,7 +52,8 @@ pub(super) async fn requeue(
     request: v1::RequeueJobRequest,
 ) -> Result<v1::SubmitResponse, ApiError> {
     let key = RerunKey::of(&request)?;
-    admission::require_version(shared, RELEASE_0_5).await?;
+    let is_chosen = request.continues || request.step.is_some();
+    admission::require_version(shared, if is_chosen { RELEASE_0_6 } else { RELEASE_0_5 }).await?;
     let job = shared.read_job(JobId(request.job)).await?;
     let response = match key.earlier_response(shared).await? {
         Some(response) => response,
@@ -151,7 +152,10 @@ async fn submit_rerun(
         held: request.hold,
         fresh: request.fresh,
         overrides: &request.overrides,
+        continues: request.continues,
+        step: request.step,
     };
+    let warning = rerun::overwrite_warning(job, options);
     let mut requeued = BTreeMap::new();
     for (old, new) in &request.requeued {
         requeued.insert(JobId(*old), JobId(*new));
@@ -162,5 +166,9 @@ async fn submit_rerun(
     }
     let wire = v1::SubmitRequest::new(key, &spec);
     let prepared = Box::pin(submission::prepare_job(shared, caller.as_deref(), wire)).await?;
-    Box::pin(prepared.submit(shared)).await
+    let mut response = Box::pin(prepared.submit(shared)).await?;
+    if response.warning.is_empty() {
+        response.warning = warning.unwrap_or_default();
+    }
+    Ok(response)
 }

@@ -234,6 +234,8 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "object_store",
     "site_store",
     "used_ms",
+    "chosen_step",
+    "must_resume",
     "spot",
     "finish_by_ms",
     "idle_timeout_ms",

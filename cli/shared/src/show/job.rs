@@ -437,14 +437,19 @@ fn past_attempt_row(job: &JobView, past: &PastAttempt) -> Vec<String> {
 }
 
 fn checkpoints_text(printer: &OutputPrinter, job: &JobView) -> String {
-    if job.checkpoints.is_empty() {
+    // All that `berth requeue --step` takes: older ones may be only in the store.
+    let durable = job.durable.iter().flat_map(|status| &status.checkpoints);
+    let mut checkpoints = Vec::from_iter(job.checkpoints.iter().chain(durable));
+    checkpoints.sort_by_key(|record| std::cmp::Reverse(record.key(job.id)));
+    checkpoints.dedup_by_key(|record| record.key(job.id));
+    if checkpoints.is_empty() {
         return String::new();
     }
     let mut headings = vec!["ATTEMPT", "STEP", "SIZE", "SAVED IN", "PATH"];
     if !job.checkpoint_locations.is_empty() {
         headings.extend(["ON NODE", "COPIED TO"]);
     }
-    let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
+    let rows = checkpoints.iter().map(|c| checkpoint_row(job, c));
     let table = printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]);
     format!("\ncheckpoints\n{table}")
 }

@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 use berth_cli_shared::values::resolve_nodes;
 use berth_client::change;
 use berth_client::lookup::{find, parse_elements, resolve_id};
-use berth_client::rerun::{RerunOptions, rerun_spec, submit_as_owner};
+use berth_client::rerun::{RerunOptions, overwrite_warning, rerun_spec, submit_as_owner};
 use berth_client::{Client, Error};
 use berth_job::summary::{display_id, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
-use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
 use berth_types::{
-    AnytimeSettings, DependencyUpdate, ErrorKind, JobDependency, JobFilter, JobId, JobUpdate,
-    JobView, NewTimeLimit, PreStartSettings,
+    AnytimeSettings, AttemptPhase, DependencyUpdate, ErrorKind, JobDependency, JobFilter, JobId,
+    JobUpdate, JobView, NewTimeLimit, PreStartSettings,
 };
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use crate::args::{CancelArgs, JobIdsArgs, RequeueCommand, ScaleArgs, UpdateArgs};
 use crate::commands::batch::BatchReport;
-use crate::console::confirm;
+use crate::console::{confirm, note, printable};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 
@@ -32,7 +32,12 @@ pub(crate) async fn requeue(context: &CommandContext, command: RequeueCommand) -
         RequeueCommand::Pause(jobs) => {
             apply(context, &jobs.ids, change::requeue(/* hold */ true)).await
         }
-        RequeueCommand::Resume(jobs) => apply(context, &jobs.ids, change::release()).await,
+        RequeueCommand::Resume(args) => {
+            if let Some(step) = args.step {
+                roll_back_paused(context, &args.jobs.ids, step).await?;
+            }
+            apply(context, &args.jobs.ids, change::release()).await
+        }
         RequeueCommand::Suspend { ids } => Err(CliError::usage(
             "Berth freezes no processes, since they would keep their GPUs",
             format!(
@@ -41,15 +46,57 @@ pub(crate) async fn requeue(context: &CommandContext, command: RequeueCommand) -
             ),
         )),
         RequeueCommand::Requeue(args) => {
-            let changes = vec![change::requeue(args.hold); args.jobs.ids.len()];
+            let change = match args.step {
+                Some(step) => change::rollback(step, args.hold),
+                None => change::requeue(args.hold),
+            };
+            let changes = vec![change; args.jobs.ids.len()];
             let rerun = RerunOptions {
                 held: args.hold,
                 fresh: args.fresh,
                 overrides: &args.set,
+                continues: args.continues,
+                step: args.step,
             };
+            if rerun.chooses_checkpoint() {
+                // Older masters would ignore the choice.
+                context.client()?.require_version(RELEASE_0_6).await?;
+            }
             change_each(context, &args.jobs.ids, changes, Some(rerun)).await
         }
     }
+}
+
+/// Checks all jobs before it changes one, since their later checkpoints are discarded.
+async fn roll_back_paused(
+    context: &CommandContext,
+    ids: &[String],
+    step: u64,
+) -> Result<(), CliError> {
+    let client = context.client()?;
+    client.require_version(RELEASE_0_6).await?;
+    let mut paused = Vec::new();
+    for text in ids {
+        let job = client.job(resolve_id(&client, text).await?).await?;
+        let is_stopping = job
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)));
+        if !job.reason.starts_with("JobHeld") && !is_stopping {
+            return Err(CliError::usage(
+                format!("job {text} is not paused"),
+                format!(
+                    "`berth requeue {text} --step {step}` takes a running or finished job back"
+                ),
+            ));
+        }
+        paused.push(job.id);
+    }
+    for id in paused {
+        let rollback = change::rollback(step, /* hold */ false);
+        note(&client.change(id, rollback, &context.user()).await?);
+    }
+    Ok(())
 }
 
 /// `berth hold`.
@@ -81,7 +128,7 @@ async fn change_each(
 ) -> CliResult {
     let client = context.client()?;
     let user = context.user();
-    let needs_end = rerun.is_some_and(|rerun| rerun.differs());
+    let needs_end = rerun.is_some_and(|rerun| rerun.differs() || rerun.continues);
     let mut report = BatchReport::new(context.printer);
     let mut resubmitted = BTreeMap::new();
     for (text, change) in ids.iter().zip(changes) {
@@ -91,10 +138,10 @@ async fn change_each(
                 None => resolve_id(&client, text).await?,
             };
             if needs_end && !client.job(id).await?.state.is_final() {
-                let option = if rerun.is_some_and(|rerun| rerun.fresh) {
-                    "--fresh"
-                } else {
-                    "--set"
+                let option = match rerun {
+                    Some(rerun) if rerun.fresh => "--fresh",
+                    Some(rerun) if rerun.continues => "--continue",
+                    _ => "--set",
                 };
                 let message =
                     format!("{option} is for jobs that have ended, and job {text} has not");
@@ -131,11 +178,17 @@ async fn resubmit_finished(
     }
     let new_id = submit_as_owner(client, id, &spec).await?;
     resubmitted.insert(id, new_id);
+    if let Some(warning) = overwrite_warning(&job, options) {
+        note(&format!("warning: {}", printable(&warning)));
+    }
 
     let inherits = spec.checkpoint.inherits.as_ref();
     let resume_text = match inherits.map(|inherits| inherits.from_jobs.as_slice()) {
         None if !spec.checkpoint.from.is_empty() => format!("starts from {}", spec.checkpoint.from),
         None => "starts from its beginning".to_owned(),
+        Some(_) if options.step.is_some() => {
+            format!("resumes from step {}", options.step.unwrap_or_default())
+        }
         Some([source]) if job.spec.array.is_none() => {
             resumed_checkpoint_text(client, new_id, *source).await?
         }

@@ -1,5 +1,6 @@
 //! Chooses the checkpoint that a task resumes from, and brings it to this node. All I/O here is blocking.
 
+use std::path::Path;
 use std::time::Instant;
 
 use berth_agent_core::{DamagedCheckpoint, PrepareError};
@@ -9,7 +10,7 @@ use berth_types::{AttemptEnd, CheckpointCopyOrder, CheckpointRecord, UnixAccount
 use super::CheckpointCopier;
 use super::fetch::FetchError;
 use super::merge::{merged_manifest, with_manifest};
-use crate::checkpoint::files;
+use crate::checkpoint::{files, opened};
 use crate::impersonate::as_account;
 use crate::task::mounts;
 
@@ -21,6 +22,23 @@ impl CheckpointCopier {
     /// Fails if another node or the store has a newer checkpoint but cannot serve it now. Falling back would lose work,
     /// and ranks on other nodes may already have fetched it.
     pub(crate) fn choose_resume_checkpoint(
+        &self,
+        launch: &LaunchTask,
+        account: Option<&UnixAccount>,
+    ) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareError> {
+        let (chosen, damaged) = self.first_usable_checkpoint(launch, account)?;
+        if let Some(record) = &chosen
+            && launch.watch.is_none()
+        {
+            // A failure only means that the checkpoint is never blamed.
+            let _ = as_account(account, || {
+                opened::watch(launch.key, Path::new(&record.path))
+            });
+        }
+        Ok((chosen, damaged))
+    }
+
+    fn first_usable_checkpoint(
         &self,
         launch: &LaunchTask,
         account: Option<&UnixAccount>,

@@ -47,6 +47,10 @@ pub(super) fn change_text(job: JobId, change: &JobChange) -> String {
             format!("job {job} is paused, and waits in the queue until `berth resume {job}`")
         }
         JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
+        JobChange::Rollback { step, hold: true } => {
+            format!("job {job} is paused, and goes on from step {step} after `berth resume {job}`")
+        }
+        JobChange::Rollback { step, hold: false } => format!("job {job} goes on from step {step}"),
         JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),
         JobChange::Limit(limit) => {
             format!("at most {limit} elements of array {job} run at a time")

@@ -1,8 +1,10 @@
 //! Rejects operations that a job's kind does not support.
 
 use berth_api::Request;
+use berth_state::checkpoint::copies::reachable_checkpoints;
 use berth_state::command::RELEASE_0_5;
 use berth_state::{Job, JobKind, State};
+use berth_types::inheritance::no_such_step;
 use berth_types::{ApiError, ErrorKind, JobChange};
 
 use crate::errors::use_kubectl_error;
@@ -62,7 +64,32 @@ fn scale_error(job: &Job) -> Option<ApiError> {
     }
 }
 
+fn rollback_error(state: &State, job: &Job, step: u64) -> Option<ApiError> {
+    let id = job.id;
+    let (message, hint) = match job.kind() {
+        JobKind::CommandArray | JobKind::ScriptArray => (
+            format!("each element of array {id} has checkpoints of its own"),
+            format!("name one, such as {id}_0"),
+        ),
+        JobKind::Service | JobKind::Pods => (
+            format!("job {id} does not resume from checkpoints"),
+            "leave the step out".to_owned(),
+        ),
+        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Replica => {
+            let steps = Vec::from_iter(reachable_checkpoints(state, job).map(|record| record.step));
+            if steps.contains(&step) {
+                return None;
+            }
+            no_such_step(id, step, steps)
+        }
+    };
+    Some(precondition_error("NO_SUCH_STEP", message, &hint))
+}
+
 fn change_error(state: &State, job: &Job, change: &JobChange) -> Option<ApiError> {
+    if let JobChange::Rollback { step, .. } = change {
+        return rollback_error(state, job, *step);
+    }
     match job.kind() {
         JobKind::Command
         | JobKind::CommandArray

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{DurableCopy, LaunchTask, ResumeSource};
 use berth_state::checkpoint::copies::{is_on_present_nodes, reachable_checkpoints, shard_holders};
 use berth_state::{Job, Node, State};
+use berth_template::ExpandedJob;
 use berth_types::{Attempt, CheckpointKey, CheckpointRecord, NodeId, StoreAccess, StoreUrl};
 
 use super::LaunchBuilder;
@@ -32,6 +33,22 @@ pub(super) fn resume_records(
         records.drain(..newer);
     }
     records.into()
+}
+
+/// Tells the supervisor of watched checkpoints that later saves on its disk must give way.
+pub(super) fn mark_rollback(
+    job: &Job,
+    resume_from: &[CheckpointRecord],
+    rendered: &mut ExpandedJob,
+) {
+    let is_chosen = resume_from
+        .first()
+        .is_some_and(|record| job.is_chosen_checkpoint(record.epoch));
+    if is_chosen && rendered.watch.is_some() {
+        rendered
+            .env
+            .insert("BERTH_CHECKPOINT_ROLLBACK".to_owned(), "1".to_owned());
+    }
 }
 
 impl LaunchBuilder<'_> {

@@ -62,6 +62,7 @@ fn heir(parent: JobId, writer: JobId) -> JobSpec {
             workers: 1,
             used_ms: 0,
         }],
+        ..Default::default()
     }));
     spec
 }

@@ -11,6 +11,7 @@ pub(super) mod holds;
 pub(super) mod idempotency;
 pub(super) mod inputs;
 pub(super) mod requests;
+mod rollback;
 pub mod scale;
 pub(super) mod steps;
 pub(super) mod submit;

@@ -33,6 +33,12 @@ pub struct CheckpointStatus {
     /// For a job with a deadline, the run time over all attempts that led to each known checkpoint.
     #[serde(default)]
     pub work_ms_by_step: BTreeMap<u64, u64>,
+    /// The last attempts that failed after they had opened their checkpoint, oldest first.
+    #[serde(default)]
+    pub failed_after_opening: Vec<Epoch>,
+    /// The newest attempt at the time when the owner went back to an earlier checkpoint. What it saves later is refused.
+    #[serde(default)]
+    pub rolled_back: Option<Epoch>,
 }
 
 impl Job {
@@ -61,6 +67,22 @@ impl Job {
     /// True if the newest attempt was stopped at a checkpoint, and so has nothing more to save.
     pub fn was_stopped_at_checkpoint(&self) -> bool {
         self.checkpointing_matches(|status| status.stopped == Some(self.epoch))
+    }
+
+    /// True if the owner has gone back to a checkpoint during or after this attempt.
+    pub fn has_rolled_back(&self, epoch: Epoch) -> bool {
+        self.checkpointing_matches(|status| status.rolled_back >= Some(epoch))
+    }
+
+    /// True if a checkpoint of this attempt is one that the owner has gone back to, so that later saves on a node's disk
+    /// must give way to it.
+    pub fn is_chosen_checkpoint(&self, epoch: Epoch) -> bool {
+        self.has_rolled_back(epoch) || (epoch.0 == 0 && self.spec.chosen_step().is_some())
+    }
+
+    /// True if a task of this attempt has opened its checkpoint, and then failed.
+    pub(crate) fn failed_after_opening(&self, epoch: Epoch) -> bool {
+        self.checkpointing_matches(|status| status.failed_after_opening.contains(&epoch))
     }
 
     /// True if the newest attempt is that of [`CheckpointStatus::failed_warm`].

@@ -674,6 +674,16 @@ fn job_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
             job,
             reason: "full".into(),
         },
+        RejectCheckpoint if seed.b.is_multiple_of(2) => {
+            Command::ChangeJob(berth_state::command::JobCommand {
+                job,
+                change: berth_types::JobChange::Rollback {
+                    step,
+                    hold: seed.b.is_multiple_of(4),
+                },
+                user: "ann".into(),
+            })
+        }
         RejectCheckpoint => Command::RejectCheckpoint {
             job,
             epoch,

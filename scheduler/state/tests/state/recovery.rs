@@ -89,6 +89,7 @@ fn submit_inheriting(index: Option<u32>) -> Command {
     spec.checkpoint.inherits = Some(Arc::new(CheckpointInheritance {
         from_jobs: vec![inherited.job],
         checkpoints: vec![inherited],
+        ..Default::default()
     }));
     spec.restart.max_restarts = 1;
     Command::SubmitJob {

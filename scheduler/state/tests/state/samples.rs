@@ -245,6 +245,13 @@ fn change_job_commands() -> Vec<(&'static str, Command)> {
             "ChangeJob requeue",
             command(JobChange::Requeue { hold: true }),
         ),
+        (
+            "ChangeJob rollback",
+            command(JobChange::Rollback {
+                step: 300,
+                hold: true,
+            }),
+        ),
         ("ChangeJob limit", command(JobChange::Limit(300))),
         (
             "ChangeJob time limit",

@@ -589,6 +589,10 @@ fn parse_job_change(args: &ScriptArgs<'_>) -> JobChange {
         "release" => JobChange::Release,
         "requeue" => JobChange::Requeue { hold: false },
         "requeue-held" => JobChange::Requeue { hold: true },
+        "rollback" => JobChange::Rollback {
+            step: number().into(),
+            hold: args.flag("hold"),
+        },
         "limit" => JobChange::Limit(number()),
         "time" => JobChange::TimeLimit {
             limit_ms: number().into(),

@@ -1,3 +1,4 @@
 //! Tests of checkpoints. The jobs' programs are in `programs`.
 
+mod choice;
 pub(crate) mod object_store;

@@ -131,6 +131,7 @@ fn upload_after_a_cancellation_keeps_what_a_requeue_inherits() {
     requeued.checkpoint.inherits = Some(Arc::new(CheckpointInheritance {
         from_jobs: vec![JOB],
         checkpoints,
+        ..Default::default()
     }));
     let request = fixture.cluster.submit_request(requeued.clone());
     let error = fixture.cluster.expect_error(request);

@@ -90,6 +90,7 @@ fn inherited_checkpoint_needs_a_trusted_node_only_in_the_sites_store() {
                 workers: 0,
                 used_ms: 0,
             }],
+            ..Default::default()
         }));
         let id = fixture.cluster.submit(spec);
         fixture.advance(2);

@@ -29,6 +29,7 @@ fn heir(url: &str) -> JobSpec {
             workers: 0,
             used_ms: 0,
         }],
+        ..Default::default()
     }));
     spec
 }

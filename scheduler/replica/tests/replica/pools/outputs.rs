@@ -291,6 +291,7 @@ fn requeue_is_refused_once_the_moved_checkpoint_has_expired_although_the_name_is
             workers: 1,
             used_ms: order.drained_ms,
         }],
+        ..Default::default()
     }));
     let cluster = &mut fixture.cluster;
     cluster.submit(spec.clone());

@@ -5,8 +5,9 @@
 //! of older ones are rejected.
 
 use berth_types::cause::DamageScope;
+use berth_types::cluster_version::RELEASE_0_6;
 use berth_types::{
-    AttemptEnd, AttemptPhase, CheckpointKey, CheckpointRecord, Epoch, JobId, JobProgress,
+    AttemptEnd, AttemptPhase, CheckpointKey, CheckpointRecord, Epoch, JobId, JobProgress, TaskExit,
 };
 
 use super::completion::EXIT_REQUEUE;
@@ -165,7 +166,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Fails a job with `checkpoint.from` that a rejection has left with nothing to resume from.
+    /// Fails a job that a rejection has left with nothing to resume from, if its owner has said where to go on.
     fn fail_if_from_lost(&mut self, rejected: CheckpointKey, damage: &str) {
         let id = rejected.job;
         let Some(job) = self.state.job(id) else {
@@ -176,7 +177,7 @@ impl Transition<'_> {
             .attempt
             .as_ref()
             .is_some_and(|attempt| attempt.resumed_step.is_none());
-        if job.spec.checkpoint.from.is_empty()
+        if !(job.spec.must_resume() || job.has_rolled_back(rejected.epoch))
             || job.is_orphaned()
             || rejected.epoch >= job.epoch
             || reachable_checkpoints(self.state, job)
@@ -184,7 +185,12 @@ impl Transition<'_> {
         {
             return;
         }
-        let reason = truncate_reason(&format!("{}: {damage}", AttemptEnd::FROM_LOST));
+        let loss = if job.spec.checkpoint.from.is_empty() {
+            AttemptEnd::CHOSEN_LOST
+        } else {
+            AttemptEnd::FROM_LOST
+        };
+        let reason = truncate_reason(&format!("{loss}: {damage}"));
         let end = AttemptEnd::NotStarted {
             reason: reason.clone(),
         };
@@ -220,6 +226,22 @@ impl Transition<'_> {
             self.job_event("job.not_resumed", id, &text);
         }
         Ok(())
+    }
+
+    /// Notes that a failed task had opened its checkpoint. That task's exit need not be the first one reported.
+    pub(super) fn record_opened_checkpoint(&mut self, id: JobId, exit: &TaskExit) {
+        if self.state.cluster_version >= RELEASE_0_6
+            && exit.flags().opened_checkpoint
+            && let Some(job) = self.state.job_mut(id)
+            && !job.failed_after_opening(job.epoch)
+        {
+            let epochs = &mut job
+                .checkpointing
+                .get_or_insert_default()
+                .failed_after_opening;
+            epochs.push(job.epoch);
+            epochs.drain(..epochs.len().saturating_sub(MAX_FAILED_STARTS));
+        }
     }
 
     /// Discards the checkpoint from which an attempt has just failed early, since intact files may still have useless
@@ -293,7 +315,7 @@ fn take_resumed_step(job: &mut Job) -> Option<u64> {
 }
 
 /// The checkpoint to blame for the failure of the job's last attempt. One that is much smaller than its predecessor is
-/// blamed at once, and any other after repeated failed starts.
+/// blamed at once, and any other after repeated failed starts. Only starts that have opened it count.
 fn useless_checkpoint<'a>(state: &'a State, job: &'a Job) -> Option<&'a CheckpointRecord> {
     let last = job.past.last()?;
     let step = last.resumed_step?;
@@ -316,11 +338,13 @@ fn useless_checkpoint<'a>(state: &'a State, job: &'a Job) -> Option<&'a Checkpoi
     if record.epoch.0 > 0 && is_inherited_durable(older) {
         return None;
     }
+    let has_opened = |epoch| state.cluster_version < RELEASE_0_6 || job.failed_after_opening(epoch);
     let failed_starts = job.past.iter().rev().take_while(|past| {
         past.resumed_step == Some(step) && matches!(past.end, AttemptEnd::Failed { .. })
     });
+    let failed_starts = failed_starts.filter(|past| has_opened(past.epoch)).count();
     let is_small = record.bytes < older.bytes / 2;
-    (is_small || failed_starts.count() >= MAX_FAILED_STARTS).then_some(record)
+    (has_opened(last.epoch) && (is_small || failed_starts >= MAX_FAILED_STARTS)).then_some(record)
 }
 
 /// Refuses a malformed record, or one of a superseded attempt.
@@ -328,7 +352,7 @@ pub(super) fn check_checkpoint(job: &Job, record: &CheckpointRecord) -> Result<(
     // A requeue, or the next job's `from`, would take what a start from scratch saves as it is stopped.
     let is_void =
         matches!(job.attempt_phase(), Some(AttemptPhase::Stopping(end)) if end.is_from_lost());
-    if record.epoch != job.epoch || is_void {
+    if record.epoch != job.epoch || is_void || job.has_rolled_back(record.epoch) {
         let epoch = record.epoch;
         return Err(Rejection::StaleEpoch { job: job.id, epoch });
     }

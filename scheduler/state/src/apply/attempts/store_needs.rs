@@ -15,7 +15,7 @@ impl Transition<'_> {
     }
 
     /// Fits the needs of a waiting job to the checkpoint that it would resume from.
-    pub(super) fn refresh_store_needs(&mut self, id: JobId) {
+    pub(in crate::apply) fn refresh_store_needs(&mut self, id: JobId) {
         let state = &*self.state;
         let Some(job) = state.job(id) else {
             return;

@@ -263,6 +263,7 @@ impl Transition<'_> {
         };
         if matches!(end, AttemptEnd::Failed { .. }) {
             self.record_warm_failure(id, exit);
+            self.record_opened_checkpoint(id, exit);
             if self.state.cluster_version >= QUEUE_LIMITS_SINCE {
                 self.prefer_earliest_failure(id, &end, exit.at_ms);
             }

@@ -51,6 +51,7 @@ impl Transition<'_> {
             JobChange::Hold => self.hold_job(job, user),
             JobChange::Release => self.release_job(job, user),
             JobChange::Requeue { hold } => self.requeue_job(job, *hold, user),
+            JobChange::Rollback { step, hold } => self.roll_back_to_step(job, *step, *hold, user),
             JobChange::ByAdmin(change) => self.change_as_admin(job, *change, user),
             JobChange::Step(text) => {
                 self.require_job(job)?;
@@ -109,7 +110,12 @@ impl Transition<'_> {
     }
 
     /// Stops a job and returns it to the queue. A pending job stays pending.
-    fn requeue_job(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
+    pub(super) fn requeue_job(
+        &mut self,
+        id: JobId,
+        hold: bool,
+        user: &str,
+    ) -> Result<(), Rejection> {
         let record = self.require_job(id)?;
         if record.kind() == JobKind::Service && !hold {
             self.replace_all_replicas(id, user);

@@ -49,6 +49,7 @@ impl Transition<'_> {
         let inherits = Arc::new(CheckpointInheritance {
             from_jobs: Vec::new(),
             checkpoints: vec![checkpoint],
+            ..Default::default()
         });
         self.amend_spec(id, |spec| {
             spec.checkpoint.inherits = Some(Arc::clone(&inherits));
