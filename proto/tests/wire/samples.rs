@@ -42,7 +42,7 @@ fn preserved_range(owner: &str, member: &str) -> RangeInclusive<u64> {
         | ("GroupSpec", "needs")
         | ("PoolInstance", "was_listed" | "has_worked")
         | ("JobPods", "owner_result" | "may_resume")
-        | ("CheckpointInheritance", "checkpoints")
+        | ("CheckpointInheritance", "checkpoints" | "must_resume")
         | ("NodeAdmission", "pod_selectors" | "untrusted" | "owners")
         | ("QueueLimits", "fair_share_off")
         | ("PolicyArtifact", "file") => EMPTY,
