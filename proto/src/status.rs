@@ -226,9 +226,12 @@ fn generic_error(kind: ErrorKind, status: &Status) -> ApiError {
     ApiError::new(kind, reason, message, hint)
 }
 
-/// Detects a transport failure: only a locally created status has a source, or this message from tonic.
+/// Detects a transport failure: only a locally created status has a source, or these messages from tonic. A master
+/// that relays a stream passes them on without their source.
 fn is_broken_connection(status: &Status) -> bool {
-    status.source().is_some() || status.message().starts_with("h2 protocol error")
+    status.source().is_some()
+        || status.message().starts_with("h2 protocol error")
+        || status.message() == "transport error"
 }
 
 /// tonic rejects oversized messages with these codes and this text.

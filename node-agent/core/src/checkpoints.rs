@@ -218,6 +218,7 @@ impl AgentCore {
                 recorded: key(step),
                 checkpoint_dir: task.meta.checkpoint_dir.clone(),
                 keep: task.meta.checkpoint_keep.max(1),
+                earlier: task.meta.earlier_checkpoints.clone(),
                 pinned: self.uploads.pinned(job),
                 incomplete: attempt.spread_steps().map(key).collect(),
             }));

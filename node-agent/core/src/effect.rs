@@ -246,6 +246,8 @@ pub struct PruneOrder {
     pub checkpoint_dir: String,
     /// At least 1.
     pub keep: u32,
+    /// Those of earlier attempts that the log has. The others were discarded, as by a rollback, and go first.
+    pub earlier: Vec<CheckpointKey>,
     /// The checkpoint that is being uploaded.
     pub pinned: Option<CheckpointKey>,
     /// Checkpoints that may lack shards of other nodes, and so must not displace complete ones.
@@ -258,7 +260,9 @@ impl PruneOrder {
         on_disk.retain(|key| {
             key.job == self.recorded.job && *key <= self.recorded && !self.incomplete.contains(key)
         });
-        on_disk.sort_unstable();
+        let is_wanted =
+            |key: &CheckpointKey| key.epoch == self.recorded.epoch || self.earlier.contains(key);
+        on_disk.sort_unstable_by_key(|key| (is_wanted(key), *key));
         on_disk.dedup();
         on_disk.truncate(on_disk.len().saturating_sub(self.keep as usize));
         on_disk.retain(|key| Some(*key) != self.pinned);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use berth_agent_protocol::LaunchTask;
 use berth_types::metric_series::MetricBuffer;
 use berth_types::orphan::TaskDescription;
-use berth_types::{LostNodePolicy, Rank, TaskExit, TaskInventory, TaskKey};
+use berth_types::{CheckpointKey, LostNodePolicy, Rank, TaskExit, TaskInventory, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use crate::notice::SignalState;
@@ -39,6 +39,8 @@ pub struct TaskMetadata {
     pub checkpoint_dir: String,
     /// How many checkpoints to keep.
     pub checkpoint_keep: u32,
+    /// The checkpoints of earlier attempts that the log still had at the task's launch.
+    pub earlier_checkpoints: Vec<CheckpointKey>,
     /// Roster indices of the GPUs of which the task holds a share.
     pub gpus: Vec<u16>,
     pub job_name: String,
@@ -78,6 +80,11 @@ impl TaskMetadata {
             fence: launch.lost_node == LostNodePolicy::Fence,
             checkpoint_dir,
             checkpoint_keep: launch.checkpoint_keep.max(1),
+            earlier_checkpoints: launch
+                .resume_from
+                .iter()
+                .map(|record| record.key(launch.key.job))
+                .collect(),
             gpus: launch.gpus.iter().map(|share| share.gpu).collect(),
             job_name: launch.job_name.clone(),
             user: launch.user.clone(),

@@ -115,6 +115,7 @@ fn pruning_spans_epochs_and_spares_later_checkpoints() {
     };
     let keep_two_up_to_step_25 = |job| {
         prune(&PruneOrder {
+            earlier: Vec::new(),
             recorded: step_25(job),
             checkpoint_dir: base.display().to_string(),
             keep: 2,
