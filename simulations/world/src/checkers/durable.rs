@@ -23,7 +23,7 @@ pub(crate) struct DurableChecker {
     highest: BTreeMap<JobId, CheckpointKey>,
     /// What `highest` was just before each attempt began.
     floors: BTreeMap<(JobId, Epoch), Option<CheckpointKey>>,
-    /// Jobs whose program has failed after a resume, for which the masters may discard the checkpoint.
+    /// Jobs whose program has failed after a resume, or whose owner has gone back, so that the masters may discard checkpoints.
     may_discard: BTreeSet<JobId>,
     /// Durable checkpoints of a restored backup, which the old leader may have pruned since.
     restored: BTreeSet<CheckpointKey>,
@@ -44,6 +44,9 @@ impl DurableChecker {
                 && past.resumed_step.is_some()
                 && matches!(past.end, AttemptEnd::Failed { code, .. } if code != REQUEUE_CODE)
             {
+                self.may_discard.insert(job.id);
+            }
+            if job.has_rolled_back(Epoch(0)) {
                 self.may_discard.insert(job.id);
             }
         }

@@ -8,6 +8,7 @@ use berth_types::{AttemptEnd, FinalOutcome, JobId, Rank, TaskKey};
 
 use super::CheckResult;
 use super::dependencies::{array_matches_elements, has_unsatisfiable_dependency};
+use super::rollbacks::RollbackChecker;
 use crate::machine::{NO_EXIT_CODE, SimMachine};
 use crate::report::ChaosViolation;
 use crate::workload::{ExitPattern, PlannedJob, REQUEUE_CODE};
@@ -74,6 +75,7 @@ impl FinishedJobChecker {
         &self,
         plan_of: impl Fn(&FinishedJob) -> Option<PlannedJob>,
         cancel_requested: impl Fn(JobId) -> bool,
+        rollbacks: &RollbackChecker,
     ) -> CheckResult {
         for record in self.by_job.values() {
             let Some(plan) = plan_of(record) else {
@@ -89,6 +91,7 @@ impl FinishedJobChecker {
                 array_matches_elements(record, &self.by_job)
             } else {
                 is_possible_outcome(&plan, record, was_cancelled)
+                    || rollbacks.explains_failure(record)
                     || (record.outcome == FinalOutcome::Cancelled
                         && has_unsatisfiable_dependency(record, &self.by_job))
             };

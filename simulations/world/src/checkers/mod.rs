@@ -19,6 +19,7 @@
 //! | [`workflows`] | a workflow is accepted whole or not at all |
 //! | [`steps`] | no outage ends a step; its start, input, signals, output and exit arrive once |
 //! | [`durable`] | durable checkpoints are whole and only advance; resumes use them; the last one is uploaded |
+//! | [`rollbacks`] | a discarded checkpoint never comes back |
 //! | [`instances`] | no instance is leaked or doubled, no foreign one touched, no limit passed; spot and zones |
 //! | [`leaks`] | nothing stays allocated after the last job |
 
@@ -37,6 +38,7 @@ pub(crate) mod invariants;
 pub(crate) mod leaders;
 pub(crate) mod leaks;
 pub(crate) mod replication;
+pub(crate) mod rollbacks;
 pub(crate) mod steps;
 pub(crate) mod submissions;
 pub(crate) mod tombstones;
@@ -62,6 +64,7 @@ pub(crate) struct Checkers {
     pub(crate) generations: generations::GenerationChecker,
     pub(crate) duplicates: duplicates::DuplicateTaskChecker,
     pub(crate) durable: durable::DurableChecker,
+    pub(crate) rollbacks: rollbacks::RollbackChecker,
     pub(crate) tombstones: tombstones::StopChecker,
     pub(crate) finished: finished::FinishedJobChecker,
     pub(crate) dependencies: dependencies::DependencyChecker,
@@ -82,6 +85,7 @@ impl Checkers {
     /// Forgets what happened after `backup` was taken, when the cluster is restored from it.
     pub(crate) fn rewind(&mut self, backup: &State) {
         self.durable.rewind(backup);
+        self.rollbacks.rewind(backup);
         self.submissions.rewind(backup);
         self.finished.rewind(backup.finished);
         self.events = events::EventChecker::default();

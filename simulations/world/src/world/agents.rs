@@ -458,6 +458,10 @@ impl ChaosSim<'_> {
                 prepared.resume.as_ref(),
             );
             self.record_verdict(verdict);
+            let resume = prepared.resume.as_ref().map(|own| own.key(launch.key.job));
+            let rollbacks = &mut self.checkers.rollbacks;
+            let verdict = rollbacks.on_resume(launch.key, resume, !prepared.damaged.is_empty());
+            self.record_verdict(verdict);
         }
         Ok(prepared)
     }

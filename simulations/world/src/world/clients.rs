@@ -156,6 +156,10 @@ impl ChaosSim<'_> {
                 };
                 (CallPurpose::Look, request)
             }
+            (93..=94, _) => (
+                CallPurpose::Look,
+                self.draw_rollback(client).unwrap_or(Request::Status),
+            ),
             (91..=92, _) => (CallPurpose::Look, Request::Snapshot),
             _ => {
                 let filter = JobFilter {
@@ -166,6 +170,22 @@ impl ChaosSim<'_> {
                 (CallPurpose::List, Request::ListJobs(filter))
             }
         }
+    }
+
+    /// Takes one of the client's jobs back to one of its checkpoints.
+    fn draw_rollback(&mut self, client: usize) -> Option<Request> {
+        let state = &self.latest.state;
+        let jobs = self.clients[client]
+            .jobs
+            .iter()
+            .filter_map(|id| state.job(*id));
+        let steps = jobs.flat_map(|job| job.checkpoints.iter().map(|record| (job.id, record.step)));
+        let (job, step) = self.rng.client.pick(&Vec::from_iter(steps))?;
+        Some(Request::ChangeJob {
+            job,
+            change: berth_types::JobChange::Rollback { step, hold: false },
+            user: "tester".to_owned(),
+        })
     }
 
     /// Submits a different job under an acknowledged key, which must be refused. Without one, reads the status.

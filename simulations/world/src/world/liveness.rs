@@ -495,7 +495,10 @@ impl ChaosSim<'_> {
         }
         let cancel_asked = |job| submissions.was_cancel_requested(job);
         let plan_of = |done: &FinishedJob| self.planned_job(&done.job.spec.name).cloned();
-        self.checkers.finished.check_outcomes(plan_of, cancel_asked)
+        let rollbacks = &self.checkers.rollbacks;
+        self.checkers
+            .finished
+            .check_outcomes(plan_of, cancel_asked, rollbacks)
     }
 }
 

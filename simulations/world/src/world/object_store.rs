@@ -166,6 +166,7 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn check_durable_checkpoints(&mut self) {
+        self.checkers.rollbacks.observe(&self.latest.state);
         if !self.store.is_enabled {
             return;
         }
