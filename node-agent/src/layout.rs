@@ -14,6 +14,7 @@
 //! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input.sock}
 //! D/tasks/JOB/EPOCH/RANK.json          the task's manifest
 //! D/tasks/JOB/EPOCH/RANK.saved         exists once its logs and results are in the site's store
+//! D/tasks/JOB/EPOCH/RANK.fetched       exists once its results have been fetched
 //! D/tasks/JOB/work-HASH/               the upload
 //! D/cover                              exists once tasks have run under user accounts
 //! D/checkpoints/JOB/epoch-EPOCH/       default checkpoint directory

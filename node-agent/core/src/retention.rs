@@ -3,8 +3,8 @@
 //! Every [`FileSet`] has an owner and an expiry. While the data directory's disk is short of space, the steps are:
 //!
 //! ```text
-//! expired files --> durable elsewhere --> finished jobs' files --> cut running logs --> unsaved results
-//!               --> stop the job that fills the disk --> drain
+//! expired files --> durable elsewhere --> finished jobs' files, down to their share --> cut running logs
+//!               --> stop the job that fills the disk --> the other finished jobs' files --> drain
 //! ```
 //! The shell records what it measures, and calls [`Retention::next_step`] until that returns `None`, with a fresh
 //! reading of the disk each time. No call takes time in proportion to the number of kept jobs.
@@ -12,11 +12,13 @@
 //! Invariants:
 //! - A job's upload and checkpoints stay while it has a task on the node.
 //! - A checkpoint goes only right after a leader has said that no job needs it here.
+//! - Results stay until they expire, are in a store or have been fetched.
 
 mod files;
 mod fillers;
 mod ledger;
 mod owners;
+mod shares;
 mod space;
 
 use berth_agent_protocol::{FileOwnerAnswer, FileOwnerQuery};
@@ -28,6 +30,7 @@ use fillers::FillerDetector;
 pub use fillers::JobWrites;
 pub use ledger::TaskHold;
 use ledger::{FileLedger, Relief};
+use shares::SpaceShares;
 pub use space::DiskSpace;
 
 /// How long a shortage lasts before the node drains. It leaves time to see who writes, and to delete a stopped job's
@@ -80,7 +83,7 @@ pub enum RetentionStep {
 pub struct SpaceDemand {
     /// How much must be free on the disk.
     pub free_bytes: u64,
-    /// No task waits for the download, so it is not worth anybody's results.
+    /// No task waits for the download, so it is not worth an unfinished job's logs.
     pub is_optional: bool,
 }
 
@@ -89,6 +92,7 @@ pub struct Retention {
     config: RetentionConfig,
     ledger: FileLedger,
     fillers: FillerDetector,
+    shares: SpaceShares,
     is_strict: bool,
     is_drained: bool,
     /// Since when the reserve is missing although nothing is left to delete.
@@ -110,6 +114,7 @@ impl Retention {
             config,
             ledger: FileLedger::new(config),
             fillers: FillerDetector::new(now_ms, space),
+            shares: SpaceShares::default(),
             is_strict: false,
             is_drained: shortage.is_some(),
             short_since_ms: None,
@@ -130,11 +135,15 @@ impl Retention {
     /// Protects a task's directory and its job's files, and forgets what was measured of them.
     pub fn hold(&mut self, key: TaskKey, hold: TaskHold) {
         self.ledger.hold(key, hold);
+        self.shares.on_launched(key.job);
     }
 
     /// The shell then measures the task and its job again.
     pub fn release(&mut self, key: TaskKey, hold: TaskHold) {
         self.ledger.release(key, hold);
+        if !self.is_active(key.job) {
+            self.shares.on_ended(key.job);
+        }
     }
 
     /// Whether a task of the job is on the node.
@@ -172,9 +181,26 @@ impl Retention {
         space: &DiskSpace,
         jobs: Vec<JobWrites>,
     ) -> Option<RetentionStep> {
-        let may_stop = self.may_stop(space);
-        let (job, bytes) = self.fillers.on_survey(now_ms, space, jobs, may_stop)?;
-        self.short_since_ms = Some(now_ms);
+        self.observe(space);
+        let filler = self.fillers.on_survey(now_ms, space, jobs);
+        let is_short = space
+            .check(self.config.reserve_bytes, self.is_drained)
+            .is_err();
+        let is_to_blame = filler.is_some_and(|own| self.shares.is_above_share(&own.writes));
+        if is_short && !is_to_blame && !self.shares.may_delete_finished() {
+            self.shares.is_waived = true;
+            return None;
+        }
+        let is_urgent = space.free_bytes < self.last_reserve(space);
+        let filler =
+            filler.filter(|own| is_urgent || (!own.is_inferred && self.may_stop(space)))?;
+        let (job, bytes) = (filler.writes.job, filler.growth_bytes);
+        self.fillers.on_stopped(now_ms, space);
+        self.shares.is_waived = false;
+        // Files outside the data directory stay, and the job's successor would add to them.
+        if filler.writes.held_bytes < bytes / 2 {
+            self.short_since_ms = Some(now_ms.saturating_sub(DRAIN_DELAY_MS));
+        }
         let evidence = format!(
             "it had just written {} MiB, and {} MiB were left (`disk.reserve`)",
             bytes.div_ceil(1 << 20),
@@ -201,6 +227,7 @@ impl Retention {
         awaits_store: &dyn Fn(TaskKey) -> bool,
     ) -> Option<RetentionStep> {
         self.is_waiting = false;
+        self.observe(space);
         if self.is_drained && space.check(self.config.reserve_bytes, true).is_ok() {
             self.is_drained = false;
             return Some(RetentionStep::Undrain);
@@ -228,7 +255,7 @@ impl Retention {
         let last = if demand.is_optional {
             Tier::Checkpoints
         } else {
-            Tier::Results
+            Tier::UnfinishedLogs
         };
         if self.ledger.deletable_bytes(space.disk, last) >= missing_bytes {
             let min_bytes = missing_bytes / FUTILITY_DIVISOR;
@@ -247,17 +274,36 @@ impl Retention {
         Some(RetentionStep::Delete(set, DeletionCause::NoSpace))
     }
 
+    fn observe(&mut self, space: &DiskSpace) {
+        let deletable = |last| self.ledger.deletable_bytes(space.disk, last);
+        let (cheap_bytes, all_bytes) = (deletable(Tier::Spare), deletable(Tier::UnfinishedLogs));
+        self.shares
+            .observe(space.free_bytes + all_bytes, all_bytes - cheap_bytes);
+    }
+
     fn relieve(&mut self, now_ms: u64, space: &DiskSpace) -> Option<RetentionStep> {
         let reserve = self.config.reserve_bytes;
         if !space.wants_cleaning(reserve) {
             self.short_since_ms = None;
+            self.shares.is_waived = false;
             self.fillers.on_enough_space(now_ms, space);
             return None;
         }
         let min_bytes = space.missing_bytes(reserve) / FUTILITY_DIVISOR;
-        let step = self.delete_up_to(now_ms, space, Tier::UnfinishedLogs, min_bytes);
+        let step = self.delete_up_to(now_ms, space, Tier::Spare, min_bytes);
         if step.is_some() || self.is_waiting {
             return step;
+        }
+        // Jobs that have just finished may have cheaper files.
+        if !self.ledger.settle(now_ms) {
+            self.is_waiting = true;
+            return None;
+        }
+        if self.shares.may_delete_finished() && !self.fillers.awaits_stopped_job(now_ms) {
+            let step = self.delete_up_to(now_ms, space, Tier::UnfinishedLogs, min_bytes);
+            if step.is_some() || self.is_waiting {
+                return step;
+            }
         }
         if space.check(reserve, true).is_err() && !self.has_cut_logs {
             self.has_cut_logs = true;
@@ -267,10 +313,6 @@ impl Retention {
             self.short_since_ms = None;
             return self.fillers.next_baseline(now_ms);
         };
-        let step = self.delete_up_to(now_ms, space, Tier::Results, min_bytes);
-        if step.is_some() || self.is_waiting {
-            return step;
-        }
         self.stop_or_drain(now_ms, space, shortage)
     }
 
@@ -296,7 +338,7 @@ impl Retention {
         shortage: String,
     ) -> Option<RetentionStep> {
         let since_ms = *self.short_since_ms.get_or_insert(now_ms);
-        if self.may_stop(space)
+        if (self.may_stop(space) || !self.shares.may_delete_finished())
             && let Some(survey) = self.fillers.next_survey(now_ms)
         {
             return Some(survey);
@@ -309,13 +351,20 @@ impl Retention {
         }
         self.is_drained = true;
         self.fillers.reset(now_ms, space);
-        let holders = self.ledger.largest_needed(space.disk).into_iter();
-        let largest = holders
-            .chain(self.fillers.largest_job())
-            .max_by_key(|(_, bytes)| *bytes);
+        let running = self.fillers.largest_job();
+        let holders = self.ledger.largest_kept(space.disk).into_iter();
+        let largest = holders.chain(running).max_by_key(|(_, bytes)| *bytes);
         Some(RetentionStep::Drain(match largest {
             Some((job, bytes)) if bytes >= 1 << 20 => {
-                format!("{shortage}; job {job} holds {} MiB there", bytes >> 20)
+                let what = if self.ledger.has_unfetched_results(job) {
+                    format!(", with results that may go after `berth fetch {job}`")
+                } else {
+                    String::new()
+                };
+                format!(
+                    "{shortage}; job {job} holds {} MiB there{what}",
+                    bytes >> 20
+                )
             }
             _ => shortage,
         }))
@@ -325,12 +374,17 @@ impl Retention {
     /// Without a leader, there may be checkpoints that could go instead.
     fn may_stop(&self, space: &DiskSpace) -> bool {
         let guards_reserve = self.is_strict && !self.is_drained && !self.ledger.is_leader_silent();
+        let guarded_bytes = if guards_reserve {
+            space.reserve(self.config.reserve_bytes)
+        } else {
+            self.last_reserve(space)
+        };
+        space.free_bytes < guarded_bytes
+    }
+
+    /// What no job may use.
+    fn last_reserve(&self, space: &DiskSpace) -> u64 {
         let reserve = space.reserve(self.config.reserve_bytes);
-        space.free_bytes
-            < if guards_reserve {
-                reserve
-            } else {
-                reserve.min(space.reserve(None)) / 4
-            }
+        reserve.min(space.reserve(None)) / 4
     }
 }

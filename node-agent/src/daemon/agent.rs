@@ -167,7 +167,7 @@ impl Agent {
             cores: Arc::new(bindable_cores(&config)),
             tasks_mem_bytes: config.isolation.tasks_mem_bytes,
             outputs: OutputSaver::new(&node.name, &preparer, writers.clone()),
-            logs: LogServer::new(layout.clone(), writers.clone(), input_address),
+            logs: LogServer::new(&preparer, writers.clone(), input_address),
             layout,
             clock,
             prepare_pool: BatchPool::new(events.clone()),

@@ -26,8 +26,9 @@ fn name_of(kind: &FileKind) -> Option<String> {
         FileKind::Task(epoch, rank) => Some(format!("{epoch}/{rank}")),
         FileKind::Upload => Some("upload".to_owned()),
         FileKind::Checkpoints => Some("checkpoints".to_owned()),
-        FileKind::MovedOutputs => Some("moved".to_owned()),
-        FileKind::OlderCheckpoints
+        FileKind::UploadLeftovers
+        | FileKind::MovedOutputs
+        | FileKind::OlderCheckpoints
         | FileKind::Copies
         | FileKind::MovedCheckpoint(_)
         | FileKind::Cached(..) => None,

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use berth_agent_core::retention::{FileFacts, FileKind, FileSet};
 use berth_types::{JobId, TaskKey, UnixAccount};
 
+use super::leftovers;
 use super::tally::{self, Tally};
 use crate::checkpoint::files::MANIFEST_FILE;
 use crate::impersonate::as_account;
@@ -25,6 +26,8 @@ use crate::task::manifest::TaskManifest;
 const TRASH_EXTENSION: &str = "gone";
 /// Of the empty file, beside a job's checkpoints, whose time says since when no job needs them.
 const RELEASED_EXTENSION: &str = "released";
+/// Of the empty file, beside a task's directory, that says that its results have been fetched.
+const FETCHED_EXTENSION: &str = "fetched";
 
 pub(super) struct NodeFiles {
     preparer: Arc<TaskPreparer>,
@@ -138,21 +141,41 @@ impl NodeFiles {
             .and_then(|dir| dir.set_modified(SystemTime::now()));
     }
 
+    pub(super) fn mark_fetched(&self, key: TaskKey) -> io::Result<()> {
+        let dir = self.layout().task_dir(key);
+        File::create(dir.with_extension(FETCHED_EXTENSION)).map(drop)
+    }
+
+    /// Deletes the checkpoints that a restored cluster has displaced by giving their job's id to another user.
+    pub(super) fn expire_displaced(&self, cutoff_ms: u64) {
+        for dir in entries(&self.layout().checkpoints_dir()) {
+            let extension = dir.extension().and_then(|found| found.to_str());
+            if extension.is_some_and(|found| found.starts_with(directories::DISPLACED_PREFIX))
+                && tally::status(&dir, false).is_some_and(|found| found.changed_ms < cutoff_ms)
+            {
+                purge(&dir);
+            }
+        }
+    }
+
     pub(super) fn measure_task(&self, key: TaskKey) -> Option<FileFacts> {
         let dir = self.layout().task_dir(key);
         let facts = facts_of(measure(&dir)?);
-        let has_results = TaskManifest::load(self.layout(), key).is_ok_and(|manifest| {
-            let is_in_job_dir =
-                |path: &String| Path::new(path).starts_with(self.layout().job_dir(key.job));
-            let is_in_upload =
-                |path: &String| is_in_job_dir(path) && !Path::new(path).starts_with(&dir);
-            let setup = &manifest.exec_setup;
-            (!manifest.download.is_empty() && is_in_job_dir(&setup.work_dir))
-                || setup.output.iter().flatten().any(is_in_upload)
+        let manifest = TaskManifest::load(self.layout(), key).ok();
+        let is_in_job_dir =
+            |path: &String| Path::new(path).starts_with(self.layout().job_dir(key.job));
+        let has_download = manifest.as_ref().is_some_and(|manifest| {
+            !manifest.download.is_empty() && is_in_job_dir(&manifest.exec_setup.work_dir)
         });
+        let mut outputs = manifest
+            .iter()
+            .flat_map(|own| own.exec_setup.output.iter().flatten());
+        let has_output =
+            outputs.any(|path| is_in_job_dir(path) && !Path::new(path).starts_with(&dir));
         Some(FileFacts {
             is_saved: dir.with_extension(SAVED_EXTENSION).exists(),
-            has_results,
+            has_results: has_download || has_output,
+            awaits_fetch: has_download && !dir.with_extension(FETCHED_EXTENSION).exists(),
             ..facts
         })
     }
@@ -160,9 +183,11 @@ impl NodeFiles {
     /// Measures all of a job's files but those of its tasks.
     pub(super) fn measure_job(&mut self, job: JobId) -> Vec<(FileKind, Option<FileFacts>)> {
         let (older, checkpoints) = self.measure_checkpoints(job);
+        let (unread, upload) = self.measure_upload(job);
         let copies = &self.preparer.copies;
         let mut found = vec![
-            (FileKind::Upload, measure_all(self.uploads_of(job))),
+            (FileKind::Upload, upload),
+            (FileKind::UploadLeftovers, unread),
             (FileKind::OlderCheckpoints, older),
             (FileKind::Checkpoints, checkpoints),
             (
@@ -189,6 +214,22 @@ impl NodeFiles {
             found.push((FileKind::MovedCheckpoint(name.clone()), facts));
         }
         found
+    }
+
+    /// Returns the upload's leftovers, and the rest of it.
+    fn measure_upload(&self, job: JobId) -> (Option<FileFacts>, Option<FileFacts>) {
+        let Some(all) = measure_all(self.uploads_of(job)) else {
+            return (None, None);
+        };
+        let bytes = leftovers::measure(self.layout(), job).min(all.bytes);
+        let rest = FileFacts {
+            bytes: all.bytes - bytes,
+            ..all
+        };
+        (
+            (bytes > 0).then_some(FileFacts { bytes, ..all }),
+            Some(rest),
+        )
     }
 
     /// Returns the older checkpoints, and the rest of their directory.
@@ -263,7 +304,7 @@ impl NodeFiles {
             }
         }
         if let Some(key) = set.task_key() {
-            for extension in ["json", SAVED_EXTENSION] {
+            for extension in ["json", SAVED_EXTENSION, FETCHED_EXTENSION] {
                 let _ = fs::remove_file(self.layout().task_dir(key).with_extension(extension));
             }
         }
@@ -289,6 +330,7 @@ impl NodeFiles {
         let copies = &self.preparer.copies;
         match &set.kind {
             FileKind::Task(..) | FileKind::Upload => {}
+            FileKind::UploadLeftovers => leftovers::delete(self.layout(), set.job),
             FileKind::Checkpoints => drop(self.uploaded.remove(&set.job)),
             FileKind::OlderCheckpoints => self.delete_older_checkpoints(set.job),
             FileKind::Copies => copies.delete_copies_of(set.job),

@@ -25,6 +25,8 @@ use crate::task::{directories, logs::LogWriters};
 
 /// How often the cache, the archiver and the deletion log are looked at.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the directory of checkpoints is listed for those that have lost their job.
+const MAX_SWEEP_PAUSE_MS: u64 = 3_600_000;
 /// Lets messages collect, so that a stream of short tasks does not wake the thread for each.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 
@@ -55,6 +57,7 @@ struct Janitor {
     requests: VecDeque<RoomRequest>,
     failures: Vec<oneshot::Sender<()>>,
     reviewed_at: Option<Instant>,
+    next_sweep_ms: u64,
 }
 
 /// Call once the tasks that the keeper has are held.
@@ -75,6 +78,7 @@ pub(crate) fn start(node: JanitorSetup, inbox: RetentionInbox) -> io::Result<()>
         requests: VecDeque::new(),
         failures: Vec::new(),
         reviewed_at: None,
+        next_sweep_ms: 0,
     };
     if let Some(step) = drain {
         janitor.execute(step, &space);
@@ -138,6 +142,7 @@ impl Janitor {
                 self.changed_jobs.insert(job);
                 self.has_new_moves = true;
             }
+            Message::Fetched(key) => self.on_fetched(key),
             Message::Uploaded(job, checkpoint) => {
                 self.files.uploaded.insert(job, checkpoint);
                 self.changed_jobs.insert(job);
@@ -160,8 +165,20 @@ impl Janitor {
         }
     }
 
+    /// The job's tasks on a node share their results.
+    fn on_fetched(&mut self, fetched: TaskKey) {
+        for key in directories::tasks_of(&self.node.preparer.layout, fetched.job) {
+            if key.epoch <= fetched.epoch && self.files.mark_fetched(key).is_ok() {
+                self.changed_tasks.insert(key);
+            }
+        }
+    }
+
     fn has_changes(&self) -> bool {
-        !self.ended_tasks.is_empty() || !self.changed_jobs.is_empty() || self.reviewed_at.is_none()
+        !self.ended_tasks.is_empty()
+            || !self.changed_tasks.is_empty()
+            || !self.changed_jobs.is_empty()
+            || self.reviewed_at.is_none()
     }
 
     /// Tasks come first, because an upload expires with the last of them.
@@ -218,6 +235,11 @@ impl Janitor {
             &self.node.preparer.layout,
             now_ms.saturating_sub(self.node.config.keep_ms),
         );
+        if now_ms >= self.next_sweep_ms {
+            let keep_ms = self.node.config.keep_ms;
+            self.next_sweep_ms = now_ms + keep_ms.min(MAX_SWEEP_PAUSE_MS);
+            self.files.expire_displaced(now_ms.saturating_sub(keep_ms));
+        }
 
         let mut stale = std::mem::take(&mut self.cached);
         for (set, facts) in self.node.preparer.cache.store.unused_items() {

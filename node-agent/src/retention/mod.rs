@@ -4,6 +4,7 @@
 pub(crate) mod deletion_log;
 mod files;
 mod janitor;
+mod leftovers;
 mod survey;
 mod tally;
 
@@ -25,6 +26,8 @@ enum Message {
     Release(TaskKey, TaskHold),
     /// The job's copies, or what was taken over of it, have changed.
     JobChanged(JobId),
+    /// A reader has got all results of this ended task.
+    Fetched(TaskKey),
     /// The checkpoint in this directory is in a store.
     Uploaded(JobId, PathBuf),
     FromLeader(DiskEffect),
@@ -98,6 +101,10 @@ impl RetentionHandle {
 
     pub(crate) fn on_job_changed(&self, job: JobId) {
         self.send(Message::JobChanged(job));
+    }
+
+    pub(crate) fn on_fetched(&self, key: TaskKey) {
+        self.send(Message::Fetched(key));
     }
 
     pub(crate) fn on_uploaded(&self, job: JobId, checkpoint: PathBuf) {

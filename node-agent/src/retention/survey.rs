@@ -9,7 +9,7 @@ use berth_host::process_tree::sum_fields;
 use berth_types::{JobId, TaskKey};
 use rustix::fs::FileType;
 
-use super::tally::{self, status};
+use super::tally::{self, Tally, status};
 use crate::keeper::orphans::{all_pids, runs_as, task_from_environ, to_pid};
 use crate::launch::prepare::TaskPreparer;
 use crate::task::directories::entries;
@@ -17,13 +17,17 @@ use crate::task::log_cap::LOG_FILES;
 
 /// File times come from a clock that advances only with the kernel's timer.
 const FILE_TIME_LAG_MS: u64 = 10;
+/// ext2 to ext4, XFS and Btrfs, from statfs(2). Their writes are counted apart from those to pipes, and with those to mappings.
+const ACCOUNTED_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
 struct Survey<'a> {
     preparer: &'a TaskPreparer,
     disk: u64,
     since_ms: u64,
-    /// The recent bytes in each working directory, which many processes share.
-    work_dirs: BTreeMap<PathBuf, u64>,
+    /// The field of `/proc/PID/io` that counts writes to this disk.
+    write_counter: &'static str,
+    /// What is in each working directory, which many processes share.
+    work_dirs: BTreeMap<PathBuf, Tally>,
 }
 
 pub(super) fn survey(
@@ -32,7 +36,14 @@ pub(super) fn survey(
     disk: u64,
     window_ms: u64,
 ) -> Vec<JobWrites> {
+    let found = rustix::fs::statfs(preparer.layout.root());
+    let is_accounted = found.is_ok_and(|own| ACCOUNTED_FILE_SYSTEMS.contains(&(own.f_type as u32)));
     let mut survey = Survey {
+        write_counter: if is_accounted {
+            "write_bytes:"
+        } else {
+            "wchar:"
+        },
         preparer,
         disk,
         since_ms: crate::clock::wall_ms().saturating_sub(window_ms + FILE_TIME_LAG_MS),
@@ -83,7 +94,8 @@ impl Survey<'_> {
             writes.recent_bytes += tally.recent_bytes;
         }
 
-        let written = |pid| sum_fields(Path::new(&format!("/proc/{pid}/io")), &["wchar:"]);
+        let written =
+            |pid| sum_fields(Path::new(&format!("/proc/{pid}/io")), &[self.write_counter]);
         // What was cut from the logs must not count as written elsewhere.
         let logs = tasks
             .iter()
@@ -97,13 +109,16 @@ impl Survey<'_> {
             .filter_map(written)
             .sum::<u64>()
             .saturating_sub(cut_bytes);
-        writes.outside_bytes = self.outside_bytes(pids);
+        for tally in self.outside(pids).into_values() {
+            writes.outside_bytes += tally.bytes;
+            writes.recent_outside_bytes += tally.recent_bytes;
+        }
         writes
     }
 
-    /// The recent bytes in the processes' working directories and open files, apart from those that Berth keeps. Reaches
+    /// Measures the processes' working directories and open files, apart from those that Berth keeps. Reaches
     /// them through `/proc`, since a lookup of their paths could hang.
-    fn outside_bytes(&mut self, pids: &[u32]) -> u64 {
+    fn outside(&mut self, pids: &[u32]) -> BTreeMap<PathBuf, Tally> {
         let TaskPreparer {
             layout, scratch, ..
         } = self.preparer;
@@ -123,10 +138,10 @@ impl Survey<'_> {
                 let skipped: Vec<PathBuf> = below.map(|below| cwd.join(below)).collect();
                 let is_skipped = |dir: &Path| skipped.iter().any(|own| own == dir);
                 let measure = || tally::tally(&cwd.join("."), self.since_ms, &is_skipped);
-                let bytes = self.work_dirs.entry(path.clone());
+                let known = self.work_dirs.entry(path.clone());
                 found.insert(
                     path,
-                    *bytes.or_insert_with(|| measure().map_or(0, |tally| tally.recent_bytes)),
+                    *known.or_insert_with(|| measure().unwrap_or_default()),
                 );
             }
             for fd in entries(Path::new(&format!("/proc/{pid}/fd"))) {
@@ -139,11 +154,16 @@ impl Survey<'_> {
                     let is_counted =
                         is_inside(&path) || found.keys().any(|dir| path.starts_with(dir));
                     if is_unlinked || !is_counted {
-                        found.insert(path, file.bytes);
+                        let tally = Tally {
+                            bytes: file.bytes,
+                            recent_bytes: file.bytes,
+                            ..Tally::default()
+                        };
+                        found.insert(path, tally);
                     }
                 }
             }
         }
-        found.values().sum()
+        found
     }
 }

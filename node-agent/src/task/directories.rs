@@ -11,13 +11,15 @@ use std::sync::{Mutex, PoisonError};
 
 use berth_host::subprocess::Subprocess;
 use berth_types::{Epoch, JobId, Rank, TaskKey, UnixAccount};
-use rustix::fs::Mode;
+use rustix::fs::{AtFlags, CWD, Mode, StatxAttributes, StatxFlags, statx};
 use rustix::process::{geteuid, getuid};
 
 use crate::layout::DataLayout;
 
 pub(crate) const MODE_TRAVERSABLE: u32 = 0o711;
 pub(crate) const MODE_PRIVATE: u32 = 0o700;
+/// Begins the extension of a directory that has made way for another user's.
+pub(crate) const DISPLACED_PREFIX: &str = "of-";
 /// Deeper trees are deleted by `rm`.
 const MAX_RECURSION_DEPTH: u32 = 200;
 
@@ -56,7 +58,7 @@ pub(crate) fn numeric_names<T: FromStr>(dir: &Path) -> Vec<T> {
         .collect()
 }
 
-fn tasks_of(layout: &DataLayout, job: JobId) -> impl Iterator<Item = TaskKey> + use<> {
+pub(crate) fn tasks_of(layout: &DataLayout, job: JobId) -> impl Iterator<Item = TaskKey> + use<> {
     let job_dir = layout.job_dir(job);
     numeric_names(&job_dir)
         .into_iter()
@@ -157,7 +159,9 @@ pub(crate) fn create_owned(dir: &Path, account: Option<&UnixAccount>) -> io::Res
     match dir.metadata().map(|metadata| metadata.uid()) {
         Ok(uid) if uid == account.uid => return Ok(()),
         // Another user owns it, since a cluster restored from a backup reuses job ids.
-        Ok(uid) if uid != 0 => fs::rename(dir, dir.with_extension(format!("of-{uid}")))?,
+        Ok(uid) if uid != 0 => {
+            fs::rename(dir, dir.with_extension(format!("{DISPLACED_PREFIX}{uid}")))?
+        }
         _ => {}
     }
     ensure_dir(dir, MODE_PRIVATE)?;
@@ -188,21 +192,50 @@ pub(crate) fn walk(
     Ok(())
 }
 
-/// True if `remove_dir_all`, which recurses, might run out of stack.
-fn is_too_deep(dir: &Path, levels_left: u32) -> bool {
-    match fs::read_dir(dir) {
-        Ok(children) => children.flatten().any(|entry| {
-            entry.file_type().is_ok_and(|kind| kind.is_dir())
-                && (levels_left == 0 || is_too_deep(&entry.path(), levels_left - 1))
-        }),
-        // The path has become too long to open.
-        Err(error) => error.kind() == io::ErrorKind::InvalidFilename,
+fn is_mount_point(path: &Path, parent: &Path) -> bool {
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
+    match statx(CWD, path, flags, StatxFlags::empty()) {
+        Ok(found)
+            if found
+                .stx_attributes_mask
+                .contains(StatxAttributes::MOUNT_ROOT) =>
+        {
+            found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+        }
+        // Linux before 5.8 shows only mounts of other file systems.
+        _ => {
+            let disk_of = |path: &Path| path.symlink_metadata().map(|found| found.dev());
+            matches!((disk_of(path), disk_of(parent)), (Ok(own), Ok(above)) if own != above)
+        }
     }
+}
+
+/// Fails if something is mounted within `dir`, since those files are not the job's. Returns false if the tree is so
+/// deep that `remove_dir_all`, which recurses, might run out of stack.
+pub(crate) fn check_tree(dir: &Path) -> io::Result<bool> {
+    fn check(dir: &Path, levels_left: u32) -> io::Result<bool> {
+        let children = match fs::read_dir(dir) {
+            Ok(children) => children.flatten(),
+            // The path has become too long to open.
+            Err(error) => return Ok(error.kind() != io::ErrorKind::InvalidFilename),
+        };
+        let mut is_shallow = true;
+        for child in children.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            let path = child.path();
+            if is_mount_point(&path, dir) {
+                let problem = format!("{} is a mount point; unmount it", path.display());
+                return Err(io::Error::other(problem));
+            }
+            is_shallow &= levels_left > 0 && check(&path, levels_left - 1)?;
+        }
+        Ok(is_shallow)
+    }
+    check(dir, MAX_RECURSION_DEPTH)
 }
 
 /// Deletes a tree, even if it contains read-only directories.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    if !dir.is_symlink() && is_too_deep(dir, MAX_RECURSION_DEPTH) {
+    if !dir.is_symlink() && !check_tree(dir)? {
         // A thread that acts as a user is still root by its real ID, which `rm` would inherit.
         let is_impersonating = geteuid() != getuid();
         if !is_impersonating {

@@ -18,9 +18,10 @@ use tokio::task::AbortHandle;
 
 use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::impersonate::{as_account, open_regular};
+use crate::launch::prepare::TaskPreparer;
 use crate::layout::DataLayout;
 use crate::outputs::MovedOutputs;
-use crate::retention::deletion_log;
+use crate::retention::{RetentionHandle, deletion_log};
 use crate::task::log_cap::{self, LogPiece};
 use crate::task::manifest::{STDERR, STDOUT, TaskManifest};
 use crate::task::{output, results};
@@ -67,6 +68,7 @@ impl LogWriters {
 #[derive(Debug)]
 pub(crate) struct LogServer {
     layout: DataLayout,
+    retention: RetentionHandle,
     writers: LogWriters,
     input_address: Arc<LegacyInputEndpoint>,
     readers: BTreeMap<u64, ReaderHandle>,
@@ -80,12 +82,13 @@ struct ReaderHandle {
 
 impl LogServer {
     pub(crate) fn new(
-        layout: DataLayout,
+        preparer: &TaskPreparer,
         writers: LogWriters,
         input_address: LegacyInputEndpoint,
     ) -> Self {
         Self {
-            layout,
+            layout: preparer.layout.clone(),
+            retention: preparer.retention.clone(),
             writers,
             input_address: Arc::new(input_address),
             readers: BTreeMap::new(),
@@ -160,6 +163,8 @@ struct LogReader {
     key: TaskKey,
     layout: DataLayout,
     wants_results: bool,
+    /// Set only if the reader keeps the results.
+    retention: Option<RetentionHandle>,
     /// Set only if the reader requested the address for standard input.
     input_address: Option<Arc<LegacyInputEndpoint>>,
     writers: LogWriters,
@@ -217,6 +222,7 @@ impl LogReader {
             key,
             layout: logs.layout.clone(),
             wants_results: requested == LogStream::Results,
+            retention: request.is_fetch.then(|| logs.retention.clone()),
             writers: logs.writers.clone(),
             input_address: (requested == LogStream::Input).then(|| Arc::clone(&logs.input_address)),
             files,
@@ -336,6 +342,11 @@ impl LogReader {
             return Err(ReadError::Failed(reason));
         }
         let manifest = TaskManifest::load(&self.layout, self.key).map_err(ReadError::failed)?;
+        let is_final = !self
+            .writers
+            .list()
+            .iter()
+            .any(|key| key.job == self.key.job);
         let mut chunks = results::stream_archive(manifest);
         let mut offset = 0;
         while let Some(chunk) = chunks.recv().await {
@@ -343,6 +354,9 @@ impl LogReader {
             offset = self
                 .send_on_credit(LogStream::Results, offset, chunk)
                 .await?;
+        }
+        if let Some(retention) = self.retention.as_ref().filter(|_| is_final) {
+            retention.on_fetched(self.key);
         }
         Ok(())
     }
@@ -360,21 +374,7 @@ impl LogReader {
             offset: request.offset,
             tail_bytes: request.tail_bytes,
         };
-        let layout = self.layout.clone();
-        let open = move || {
-            let deleted = || {
-                deletion_log::explain(
-                    &layout,
-                    query.key.job,
-                    &FileKind::MovedOutputs,
-                    "its saved logs and results",
-                )
-            };
-            moved
-                .read(&query)
-                .map_err(|reason| deleted().unwrap_or(reason))
-        };
-        let opened = crate::blocking::spawn(open).await;
+        let opened = crate::blocking::spawn(move || moved.read(&query)).await;
         let mut reader = opened
             .map_err(ReadError::failed)?
             .map_err(ReadError::Failed)?;

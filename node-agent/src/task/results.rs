@@ -31,13 +31,13 @@ impl Write for ChunkSender {
 
 /// A job's `download` patterns, which have the syntax of `.gitignore`.
 #[derive(Clone)]
-struct DownloadFilter {
+pub(crate) struct DownloadFilter {
     root: PathBuf,
     patterns: Gitignore,
 }
 
 impl DownloadFilter {
-    fn new(root: &Path, download: &[String]) -> Result<Self, ignore::Error> {
+    pub(crate) fn new(root: &Path, download: &[String]) -> Result<Self, ignore::Error> {
         let mut patterns = GitignoreBuilder::new(root);
         for pattern in download {
             patterns.add_line(None, pattern)?;
@@ -48,7 +48,7 @@ impl DownloadFilter {
         })
     }
 
-    fn selects(&self, file: &Path) -> bool {
+    pub(crate) fn selects(&self, file: &Path) -> bool {
         let Self { root, patterns } = self;
         file.starts_with(root)
             && patterns
@@ -57,7 +57,7 @@ impl DownloadFilter {
     }
 
     /// Whether `path` is selected, or an arbitrary file in it would be.
-    fn may_contain_results(&self, path: &Path) -> bool {
+    pub(crate) fn may_contain_results(&self, path: &Path) -> bool {
         self.selects(path) || self.selects(&path.join("any"))
     }
 }

@@ -157,6 +157,7 @@ impl LogRelay {
             tail_bytes: request.tail_bytes,
             offset: request.offset,
             credit_bytes: WINDOW_BYTES,
+            is_fetch: !request.prefer_saved,
         };
         let relay = Self {
             sessions: shared.sessions.clone(),

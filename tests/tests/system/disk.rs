@@ -113,7 +113,10 @@ mod namespaces {
     }
 
     async fn run_on_small_disk(script: &str) {
-        let mut cluster = prepare().await;
+        run_on_small_disk_of(prepare().await, script).await;
+    }
+
+    async fn run_on_small_disk_of(mut cluster: TestCluster, script: &str) {
         let disk = SmallDisk(cluster.agents[0].data_dir.clone());
         std::fs::create_dir_all(&disk.0).unwrap();
         let mut mount = Command::new("mount");
@@ -126,6 +129,13 @@ mod namespaces {
     #[tokio::test]
     async fn finished_jobs_give_way_and_needed_checkpoints_stay() {
         run_on_small_disk("check_needed_checkpoints_stay").await;
+    }
+
+    #[tokio::test]
+    async fn expiry_deletes_nothing_that_is_mounted_in_an_upload() {
+        let cluster = prepare().await;
+        configure(&cluster.agents[0].config, "keep_for = '1s'").unwrap();
+        run_on_small_disk_of(cluster, "check_mounted_files_stay").await;
     }
 
     #[tokio::test]

@@ -67,7 +67,7 @@ check_needed_checkpoints_stay() {
     source=$(finish 'python3 code/save.py 5; test -n "$BERTH_RESUME_FROM"' 'restart.max_restarts = 0')
     berth requeue --hold "$source"
     heir=$((source + 1))
-    results=$(finish 'head -c 6M /dev/urandom > model.bin' 'upload = "code"' 'download = ["*.bin"]')
+    results=$(finish 'head -c 7M /dev/urandom > last; ln -s last model.bin; head -c 3M /dev/zero > scratch' 'upload = "code"' 'download = ["*.bin"]')
     first=$(finish 'python3 code/save.py 6')
     for _ in $(seq 10); do
         last=$(finish 'python3 code/save.py 6')
@@ -76,25 +76,37 @@ check_needed_checkpoints_stay() {
     test ! -e "$DISK/checkpoints/$first"
     test -e "$DISK/checkpoints/$last/epoch-1/step-5/state"
     says 'disk was short of space' berth logs "$first"
-    berth fetch "$results" --to fetched
+    test ! -e "$DISK/tasks/$results"/work-*/upload/scratch
+    says 'only on node' berth job "$results"
 
     # Somebody else's file leaves less than the reserve, whatever Berth deletes.
     head -c 1M /dev/zero > "$DISK/theirs"
-    until test "$(stat -c %s "$DISK/theirs")" -ge $((47 << 20)); do
+    until test "$(stat -c %s "$DISK/theirs")" -ge $((41 << 20)); do
         head -c 1M /dev/zero >> "$DISK/theirs"
         sleep 0.1
     done
     eventually is_node draining
-    says "job $paused holds 6 MiB" berth node n1
+    says "job $results holds 7 MiB" berth node n1
+    berth fetch "$results" --to fetched
+    test "$(stat -c %s fetched/model.bin)" = $((7 << 20))
+    eventually is_node ready
     test "$(berth fetch "$results" --to again 2> error || echo failed)" = failed
     says 'results were deleted at' cat error
     rm "$DISK/theirs"
-    eventually is_node ready
 
     berth resume "$paused" "$heir"
     berth wait "$paused" "$heir"
     says 'resumed 6' berth logs "$paused"
     says 'resumed 5' berth logs "$heir"
+}
+
+check_mounted_files_stay() {
+    mkdir theirs && echo data > theirs/file
+    job=$(finish "mkdir data; mount --bind $PWD/theirs data" 'upload = "code"')
+    eventually test ! -e "$DISK/tasks/$job"
+    sleep 1
+    umount "$DISK"/tasks/*.gone/upload/data
+    test -s theirs/file
 }
 
 check_log_cap() {
@@ -124,6 +136,7 @@ check_filler() {
 }
 
 check_fillers() {
+    earlier=$(finish 'python3 code/save.py 4')
     # It fails by itself before the agent can stop it.
     check_filler 'cat /dev/zero > $BERTH_TASK_DIR/big'
     eventually test ! -e "$DISK/tasks/$filler"
@@ -131,12 +144,14 @@ check_fillers() {
     start_neighbour
     check_filler 'while head -c 1M /dev/zero >> $BERTH_CHECKPOINT_DIR/big; do sleep 0.1; done'
     eventually test ! -e "$DISK/checkpoints/$filler"
+    test -s "$DISK/checkpoints/$earlier/epoch-1/step-5/state"
     check_neighbour
     test "$(berth events | grep -c node.drain)" = 0
 
     mkdir "$DISK/home"
     check_filler 'for i in $(seq 100); do head -c 1M /dev/zero > part-$i; sleep 0.1; done' "work_dir = '$DISK/home'"
     eventually is_node draining
+    says "job $filler holds" berth node n1
     check_neighbour
     test -s "$DISK/home/part-1"
     rm -r "$DISK/home"

@@ -451,7 +451,13 @@ fn checkpoints_text(printer: &OutputPrinter, job: &JobView) -> String {
     }
     let rows = checkpoints.iter().map(|c| checkpoint_row(job, c));
     let table = printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]);
-    format!("\ncheckpoints\n{table}")
+    let may_have_expired = job.state.is_final() && !job.checkpoint_locations.is_empty();
+    let note = if may_have_expired {
+        "Nodes had these at the job's end, and keep them for a limited time.\n"
+    } else {
+        ""
+    };
+    format!("\ncheckpoints\n{table}{note}")
 }
 
 fn durable_text(job: &JobView) -> String {

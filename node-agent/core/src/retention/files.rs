@@ -19,6 +19,8 @@ pub enum FileKind {
     Task(Epoch, Rank),
     /// The unpacked upload, with what the job has written there.
     Upload,
+    /// The files of [`Self::Upload`] that no command reads.
+    UploadLeftovers,
     /// All of [`Self::Checkpoints`] but the newest checkpoint.
     OlderCheckpoints,
     /// What the job has written to its default checkpoint directory.
@@ -55,6 +57,8 @@ pub struct FileFacts {
     pub is_saved: bool,
     /// The task has results in the data directory, or an `output` file in the upload.
     pub has_results: bool,
+    /// Nobody has fetched those results since the task ended.
+    pub awaits_fetch: bool,
 }
 
 /// What the loss of files costs, cheapest first.
@@ -68,18 +72,17 @@ pub(super) enum Tier {
     Checkpoints,
     /// Logs of the earlier attempts of unfinished jobs.
     UnfinishedLogs,
-    /// Results that no store has, and checkpoints of unknown jobs. A node cannot know whether a fetch has succeeded.
+    /// Results that exist nowhere else, and checkpoints of unknown jobs. They stay until they expire.
     Results,
 }
 
 impl Tier {
     /// The order of deletion. Within a group, the oldest files go first.
-    pub(super) const GROUPS: [&[Self]; 5] = [
+    pub(super) const GROUPS: [&[Self]; 4] = [
         &[Self::Durable],
         &[Self::Spare],
         &[Self::Logs, Self::Checkpoints],
         &[Self::UnfinishedLogs],
-        &[Self::Results],
     ];
 }
 
@@ -96,10 +99,12 @@ pub(super) struct Context {
 
 impl FileFacts {
     pub(super) fn results_tier(&self) -> Tier {
-        if self.has_results && !self.is_saved {
+        if self.is_saved || !self.has_results {
+            Tier::Spare
+        } else if self.awaits_fetch {
             Tier::Results
         } else {
-            Tier::Spare
+            Tier::Logs
         }
     }
 }
@@ -133,12 +138,11 @@ impl FileSet {
         let is_over = matches!(context.need, Need::Finished | Need::Unknown);
         match &self.kind {
             FileKind::Task(..) if facts.is_saved => Some(Tier::Durable),
-            FileKind::Task(..) if facts.results_tier() == Tier::Results => {
-                is_over.then_some(Tier::Results)
-            }
+            FileKind::Task(..) if facts.has_results => is_over.then(|| facts.results_tier()),
             FileKind::Task(..) if is_over => Some(Tier::Logs),
             FileKind::Task(..) => Some(Tier::UnfinishedLogs),
             FileKind::Upload => is_over.then(|| context.results.unwrap_or(Tier::Spare)),
+            FileKind::UploadLeftovers => is_over.then_some(Tier::Spare),
             FileKind::MovedOutputs => is_over.then_some(Tier::Results),
             FileKind::Cached(CacheKind::Environment, _) => Some(Tier::Spare),
             FileKind::Cached(CacheKind::UploadArchive | CacheKind::Download, _) => {
@@ -164,7 +168,7 @@ impl FileSet {
         let released_ms = context.released_ms.filter(|_| is_over);
         let moved_until_ms = facts.since_ms.saturating_add(MOVED_RETENTION_MS);
         match &self.kind {
-            FileKind::Task(..) | FileKind::OlderCheckpoints => None,
+            FileKind::Task(..) | FileKind::UploadLeftovers | FileKind::OlderCheckpoints => None,
             FileKind::Upload => {
                 let is_unused = is_over || context.need == Need::Unanswered;
                 (is_unused && context.results.is_none()).then_some(0)

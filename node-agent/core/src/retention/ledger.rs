@@ -13,6 +13,8 @@ use super::{DeletionCause, RetentionConfig, RetentionStep};
 const MAX_BACKLOG_FACTOR: usize = 10;
 /// How many of the next checkpoints to delete are confirmed by one query.
 const CONFIRM_BATCH: usize = 64;
+/// Files that hold this many times as much as the others of their group go before older ones.
+const OUTSIZE_FACTOR: u64 = 2;
 const NODE: JobId = JobId(0);
 
 /// Why a task's files are in use. The two overlap in any order, because a task can end while it is being prepared.
@@ -35,6 +37,7 @@ type Timeline = BTreeSet<(u64, FileSet)>;
 #[derive(Debug, Default)]
 struct TierQueue {
     sets: Timeline,
+    by_size: BTreeSet<(u64, FileSet)>,
     bytes: u64,
 }
 
@@ -43,6 +46,8 @@ struct Entry {
     facts: FileFacts,
     tier: Option<Tier>,
     expiry_ms: Option<u64>,
+    /// For a task in one of the timelines, when its retention began.
+    kept_since_ms: Option<u64>,
 }
 
 impl Entry {
@@ -62,6 +67,8 @@ pub(super) struct FileLedger {
     /// The second timeline has the sets whose deletion needs the leader's word.
     expiries: [Timeline; 2],
     tasks: Timeline,
+    /// The tasks by which unfetched results are found. Their number is not limited.
+    results: Timeline,
     /// The release times that are on the disk, and the jobs for which they may be out of date.
     marks: BTreeMap<JobId, u64>,
     stale_marks: BTreeSet<JobId>,
@@ -92,6 +99,7 @@ impl FileLedger {
             queues: BTreeMap::new(),
             expiries: Default::default(),
             tasks: Timeline::new(),
+            results: Timeline::new(),
             marks: BTreeMap::new(),
             stale_marks: BTreeSet::new(),
         }
@@ -168,6 +176,9 @@ impl FileLedger {
         if let Some(facts) = facts {
             self.index(set.clone(), facts);
         }
+        if facts.is_some_and(|facts| facts.has_results) {
+            self.reindex_job(set.job);
+        }
         self.on_changed(&set);
     }
 
@@ -190,20 +201,21 @@ impl FileLedger {
         if self.unindex(set).is_none() {
             return;
         }
-        if set.kind == FileKind::Checkpoints {
-            self.unindex(&FileSet {
-                job: set.job,
-                kind: FileKind::OlderCheckpoints,
-            });
+        let subset = match set.kind {
+            FileKind::Upload => Some(FileKind::UploadLeftovers),
+            FileKind::Checkpoints => Some(FileKind::OlderCheckpoints),
+            _ => None,
+        };
+        if let Some(kind) = subset {
+            self.unindex(&FileSet { job: set.job, kind });
         }
         self.on_changed(set);
     }
 
     fn on_changed(&mut self, set: &FileSet) {
         self.sync_owner(set.job);
-        if set.is_checkpoint() {
-            self.stale_marks.insert(set.job);
-        } else if set.task_key().is_some() {
+        self.stale_marks.insert(set.job);
+        if set.task_key().is_some() {
             self.reindex(upload_of(set.job));
         }
     }
@@ -248,6 +260,7 @@ impl FileLedger {
         };
         let entry = Entry {
             facts,
+            kept_since_ms: self.enter_timeline(&set, &facts, &context),
             tier: set.tier(&facts, &context),
             expiry_ms: set.expiry_ms(&facts, &context),
         };
@@ -258,15 +271,39 @@ impl FileLedger {
                 .entry((facts.disk, tier, needs_leader))
                 .or_default();
             queue.sets.insert((facts.since_ms, set.clone()));
+            queue.by_size.insert((facts.bytes, set.clone()));
             queue.bytes += facts.bytes;
         }
         if let Some(expiry_ms) = entry.expiry_ms {
             self.expiries[usize::from(needs_leader)].insert((expiry_ms, set.clone()));
         }
-        if set.task_key().is_some() {
-            self.tasks.insert((facts.since_ms, set.clone()));
-        }
         self.entries.insert(set, entry);
+    }
+
+    /// Results are found through the job's last attempt on the node, so their retention begins with the job's end.
+    fn enter_timeline(
+        &mut self,
+        set: &FileSet,
+        facts: &FileFacts,
+        context: &Context,
+    ) -> Option<u64> {
+        let key = set.task_key()?;
+        let next_attempt = FileSet::task(TaskKey {
+            epoch: Epoch(key.epoch.0.saturating_add(1)),
+            ..first_task(key.job)
+        });
+        let is_last =
+            (self.sets_from(next_attempt).next()).is_none_or(|(next, _)| next.task_key().is_none());
+        let has_results = is_last && facts.has_results && !facts.is_saved;
+        let (timeline, since_ms) = match context.need {
+            Need::Unasked | Need::Needed | Need::Redundant if has_results => return None,
+            Need::Finished | Need::Unknown if has_results && facts.awaits_fetch => {
+                (&mut self.results, facts.since_ms.max(context.released_ms?))
+            }
+            _ => (&mut self.tasks, facts.since_ms),
+        };
+        timeline.insert((since_ms, set.clone()));
+        Some(since_ms)
     }
 
     fn unindex(&mut self, set: &FileSet) -> Option<FileFacts> {
@@ -279,21 +316,26 @@ impl FileLedger {
             .and_then(|tier| self.queues.get_mut(&(facts.disk, tier, needs_leader)))
         {
             queue.sets.remove(&by_age);
+            queue.by_size.remove(&(facts.bytes, set.clone()));
             queue.bytes -= facts.bytes;
         }
         if let Some(expiry_ms) = entry.expiry_ms {
             self.expiries[usize::from(needs_leader)].remove(&(expiry_ms, set.clone()));
         }
-        self.tasks.remove(&by_age);
+        if let Some(since_ms) = entry.kept_since_ms {
+            let place = (since_ms, set.clone());
+            self.tasks.remove(&place);
+            self.results.remove(&place);
+        }
         Some(facts)
     }
 
     pub(super) fn next_mark(&mut self) -> Option<RetentionStep> {
         while let Some(job) = self.stale_marks.pop_first() {
-            let has_checkpoints = self
-                .sets_from(upload_of(job))
-                .any(|(set, entry)| entry.needs_leader(set));
-            let wanted = self.owners.get(job).released_ms.filter(|_| has_checkpoints);
+            let is_timed =
+                |(set, entry): (_, &Entry)| entry.needs_leader(set) || entry.facts.awaits_fetch;
+            let released_ms = self.owners.get(job).released_ms;
+            let wanted = released_ms.filter(|_| self.sets_of(job).any(is_timed));
             let marked = match wanted {
                 Some(released_ms) => self.marks.insert(job, released_ms),
                 None => self.marks.remove(&job),
@@ -345,37 +387,47 @@ impl FileLedger {
             keep_tasks,
             ..
         } = self.config;
-        let (since_ms, set) = self.tasks.first()?;
         let count = self.tasks.len();
-        let is_due = count > keep_tasks || since_ms.saturating_add(keep_ms) <= now_ms;
         let may_wait = count <= keep_tasks.saturating_mul(MAX_BACKLOG_FACTOR);
-        (is_due && !(may_wait && awaits_store(set.task_key()?))).then(|| set.clone())
+        let timelines = [(&self.tasks, count > keep_tasks), (&self.results, false)];
+        timelines.into_iter().find_map(|(timeline, is_crowded)| {
+            let (since_ms, set) = timeline.first()?;
+            let is_due = is_crowded || since_ms.saturating_add(keep_ms) <= now_ms;
+            (is_due && !(may_wait && awaits_store(set.task_key()?))).then(|| set.clone())
+        })
     }
 
     /// Picks the files on `disk` that give way next, among the tiers up to `last` that hold at least `min_bytes`.
     pub(super) fn relieve(&mut self, now_ms: u64, disk: u64, last: Tier, min_bytes: u64) -> Relief {
         for group in Tier::GROUPS.into_iter().filter(|group| group[0] <= last) {
-            // Jobs that have just finished may have cheaper files.
-            if group[0] == Tier::UnfinishedLogs && !self.owners.settle(now_ms) {
-                return Relief::AwaitLeader;
-            }
-            let oldest = (self.queues.iter())
-                .filter(|((on, tier, _), queue)| {
-                    *on == disk && group.contains(tier) && queue.bytes >= min_bytes
-                })
-                .filter(|((_, _, needs_leader), _)| {
-                    !(*needs_leader && self.owners.is_leader_silent)
-                })
-                .filter_map(|((_, _, needs_leader), queue)| {
-                    Some((queue.sets.first()?, *needs_leader, queue))
-                })
-                .min_by_key(|(first, _, _)| *first);
-            let Some(((_, set), needs_leader, queue)) = oldest else {
+            let queues = || {
+                let all = self.queues.iter().filter(|((on, tier, needs_leader), _)| {
+                    let is_barred = *needs_leader && self.owners.is_leader_silent;
+                    *on == disk && group.contains(tier) && !is_barred
+                });
+                all.map(|((_, _, needs_leader), queue)| (queue, *needs_leader))
+                    .filter(|(queue, _)| queue.bytes >= min_bytes)
+            };
+            let total_bytes: u64 = queues().map(|(queue, _)| queue.bytes).sum();
+            let outsized = queues().find_map(|(queue, needs_leader)| {
+                let largest = queue.by_size.last()?;
+                let is_outsized = largest.0 / OUTSIZE_FACTOR > total_bytes - largest.0;
+                is_outsized.then_some((largest, needs_leader, queue))
+            });
+            let oldest = || {
+                queues()
+                    .filter_map(|(queue, needs_leader)| {
+                        Some((queue.sets.first()?, needs_leader, queue))
+                    })
+                    .min_by_key(|(first, _, _)| *first)
+            };
+            let Some(((_, set), needs_leader, queue)) = outsized.or_else(oldest) else {
                 continue;
             };
             if needs_leader && !self.owners.is_fresh(now_ms, set.job) {
                 let batch = queue.sets.iter().take(CONFIRM_BATCH);
-                self.owners.confirm(batch.map(|(_, set)| set.job));
+                let jobs = batch.map(|(_, set)| set.job).chain([set.job]);
+                self.owners.confirm(jobs);
                 return Relief::AwaitLeader;
             }
             let set = set.clone();
@@ -402,11 +454,18 @@ impl FileLedger {
         Some(set)
     }
 
-    /// The unfinished job that holds the most space without running here. Looks at every job, so it is only for drains.
-    pub(super) fn largest_needed(&self, disk: u64) -> Option<(JobId, u64)> {
+    pub(super) fn has_unfetched_results(&self, job: JobId) -> bool {
+        self.sets_of(job)
+            .any(|(_, entry)| entry.tier == Some(Tier::Results) && entry.facts.awaits_fetch)
+    }
+
+    /// The job without a task here that has the most in files which cannot give way. Looks at every job, so it is only
+    /// for drains.
+    pub(super) fn largest_kept(&self, disk: u64) -> Option<(JobId, u64)> {
         let mut by_job = BTreeMap::<JobId, u64>::new();
         for (set, entry) in &self.entries {
-            if entry.facts.disk == disk && self.owners.get(set.job).need == Need::Needed {
+            let is_needed = self.owners.get(set.job).need == Need::Needed;
+            if entry.facts.disk == disk && (is_needed || entry.tier == Some(Tier::Results)) {
                 *by_job.entry(set.job).or_default() += entry.facts.bytes;
             }
         }

@@ -3,7 +3,7 @@
 mod node;
 
 use berth_agent_core::retention::FileKind::{
-    Cached, Checkpoints, Copies, OlderCheckpoints, Upload,
+    Cached, Checkpoints, Copies, OlderCheckpoints, Upload, UploadLeftovers,
 };
 use berth_agent_core::retention::{
     CacheKind, DeletionCause, DiskSpace, FileFacts, FileSet, JobWrites, RetentionStep, SpaceDemand,
@@ -20,6 +20,7 @@ fn deleted(node: &SimulatedNode) -> Vec<FileSet> {
 fn with_results(mib: u64) -> FileFacts {
     FileFacts {
         has_results: true,
+        awaits_fetch: true,
         ..sized(mib)
     }
 }
@@ -126,7 +127,7 @@ fn cache_expires_by_default_only_on_a_new_cluster() {
 }
 
 #[test]
-fn files_give_way_cheapest_first_and_then_the_writer_is_stopped() {
+fn files_give_way_cheapest_first_and_results_only_after_a_fetch() {
     let saved = FileFacts {
         is_saved: true,
         ..with_results(20)
@@ -139,34 +140,98 @@ fn files_give_way_cheapest_first_and_then_the_writer_is_stopped() {
         (set(1, Copies), sized(20)),
         (task(2), saved),
         (set(3, OlderCheckpoints), sized(20)),
+        (set(7, UploadLeftovers), sized(20)),
         (set(3, Checkpoints), sized(20)),
         (task(4), sized(20)),
         (set(5, Checkpoints), sized(20)),
         (task(6), sized(20)),
-        (set(7, Upload), sized(20)),
-        (task(7), with_results(20)),
     ];
     let mut node = SimulatedNode::new();
     node.redundant.insert(JobId(1));
     node.needed.insert(JobId(6));
+    node.keep(task(7), with_results(1));
+    node.keep(set(7, Upload), sized(200));
     // The costliest tiers are the oldest.
-    for index in [8, 9, 7, 4, 5, 6, 3, 0, 1, 2] {
+    for index in [8, 5, 6, 7, 3, 4, 0, 1, 2] {
         node.keep(order[index].0.clone(), order[index].1);
     }
     node.keep(set(6, Checkpoints), sized(20));
     node.keep(set(6, Upload), sized(20));
     node.pass(0);
-    while node.stopped.is_empty() {
-        node.write(9, 2);
-        node.run(100);
+    while node.drain.is_none() {
+        node.foreign_bytes += MIB;
+        node.run(200);
     }
-    assert_eq!(deleted(&node)[..order.len()], order.map(|(set, _)| set));
-    assert_eq!(node.stopped, [JobId(9)]);
-    node.run(10_000);
-    assert!(
-        node.files.contains_key(&set(6, Checkpoints)) && node.files.contains_key(&set(6, Upload))
-    );
-    assert!(node.drain.is_none() && node.space().free_bytes > 900 * MIB);
+    assert_eq!(deleted(&node), order.map(|(set, _)| set));
+    let drain = node.drain.clone().unwrap();
+    assert!(drain.ends_with("after `berth fetch 7`"), "{drain}");
+
+    let fetched = FileFacts {
+        awaits_fetch: false,
+        ..with_results(1)
+    };
+    node.keep(task(7), fetched);
+    node.run(1_000);
+    assert!(!node.files.contains_key(&set(7, Upload)) && node.drain.is_none());
+    assert!(node.files.contains_key(&set(6, Checkpoints)));
+}
+
+/// Returns a node on which finished jobs have left this many checkpoints of 10 MiB.
+fn with_finished_jobs(count: u64) -> SimulatedNode {
+    let mut node = SimulatedNode::new();
+    for job in 100..100 + count {
+        node.keep(set(job, Checkpoints), sized(10));
+    }
+    node.pass(0);
+    node
+}
+
+#[test]
+fn runaway_job_leaves_finished_jobs_their_share_and_loses_its_own_files() {
+    for (count, is_strict, mib_per_tick, least_left) in [
+        (10, true, 2, 10),
+        (10, true, 40, 10),
+        (10, false, 2, 10),
+        (70, true, 2, 18),
+    ] {
+        let mut node = with_finished_jobs(count);
+        node.retention.set_strict(is_strict);
+        node.write(1, 1);
+        while node.stopped.is_empty() {
+            node.write(2, mib_per_tick);
+            node.run(100);
+        }
+        node.run(10_000);
+        assert_eq!((&node.stopped, &node.drain), (&vec![JobId(2)], &None));
+        assert!(!node.files.contains_key(&set(2, Checkpoints)));
+        let left = node.files.keys().filter(|set| set.job >= JobId(100));
+        assert!(left.count() >= least_left, "{:?}", node.deleted);
+    }
+}
+
+#[test]
+fn finished_jobs_give_way_to_a_small_job_beside_a_large_one() {
+    let mut node = with_finished_jobs(15);
+    node.write(1, 700);
+    node.run(1_000);
+    for _ in 0..150 {
+        node.write(2, 1);
+        node.run(100);
+        assert_eq!(node.drain, None);
+    }
+    assert_eq!(node.stopped, []);
+}
+
+#[test]
+fn slow_writer_is_stopped_before_the_disk_is_full() {
+    let mut node = SimulatedNode::new();
+    node.write(1, 700);
+    while node.stopped.is_empty() {
+        assert!(node.space().free_bytes > 0);
+        node.write(2, 1);
+        node.pass(20_000);
+    }
+    assert_eq!(node.stopped, [JobId(2)]);
 }
 
 #[test]
@@ -257,39 +322,79 @@ fn job_may_use_most_of_the_reserve_on_an_older_cluster_or_without_a_leader() {
 }
 
 #[test]
-fn shared_directory_is_blamed_on_the_job_that_has_written() {
+fn files_outside_the_data_directory_are_blamed_by_what_jobs_have_written() {
+    // The disk's loss, the growth of a shared directory, and what jobs 1 and 2 have written.
+    for (lost, outside, written, is_stopped) in [
+        (950, 950, [950, 1], true),
+        (950, 950, [950, 5_000], true),
+        (950, 0, [950, 1], false),
+        (990, 0, [950, 1], true),
+        (990, 0, [5_000, 1], false),
+    ] {
+        let mut node = SimulatedNode::new();
+        node.run(100);
+        node.foreign_bytes = lost * MIB;
+        let jobs = (1..).zip(written).map(|(job, written)| JobWrites {
+            job: JobId(job),
+            outside_bytes: outside * MIB,
+            recent_outside_bytes: outside * MIB,
+            written_bytes: written * MIB,
+            ..JobWrites::default()
+        });
+        node.write(1, 0);
+        let (now_ms, space) = (node.now_ms, node.space());
+        let step = node.retention.on_survey(now_ms, &space, jobs.collect());
+        let stopped = step.map(|step| matches!(step, RetentionStep::StopJob { job: JobId(1), .. }));
+        assert_eq!(stopped, is_stopped.then_some(true), "{lost} {written:?}");
+        node.run(100);
+        assert_eq!(node.drain.is_some(), is_stopped);
+    }
+}
+
+#[test]
+fn save_that_crosses_the_reserve_does_not_take_the_blame_for_a_slow_writer() {
     let mut node = SimulatedNode::new();
-    node.run(100);
-    node.foreign_bytes = 950 * MIB;
-    let writes = |job, written_bytes| JobWrites {
-        job: JobId(job),
-        outside_bytes: 950 * MIB,
-        written_bytes,
-        ..JobWrites::default()
-    };
-    let space = node.space();
-    let step = node.retention.on_survey(
-        node.now_ms,
-        &space,
-        vec![writes(1, 950 * MIB), writes(2, MIB)],
-    );
-    assert!(
-        matches!(step, Some(RetentionStep::StopJob { job: JobId(1), .. })),
-        "{step:?}"
-    );
+    node.write(1, 760);
+    while node.space().free_bytes > 110 * MIB {
+        node.write(1, 2);
+        node.pass(10_000);
+    }
+    node.write(2, 30);
+    node.run(1_000);
+    assert_eq!(node.stopped, [JobId(1)]);
+}
+
+#[test]
+fn unfetched_results_get_a_full_period_after_their_job_however_many_there_are() {
+    let mut node = SimulatedNode::with_limits(7 * DAY_MS, 2);
+    for job in 1..=5 {
+        node.needed.insert(JobId(job));
+        node.keep(task(job), with_results(1));
+    }
+    node.pass(30 * DAY_MS);
+    node.needed.clear();
+    node.pass(60_000);
+    node.pass(6 * DAY_MS);
+    node.restart_agent();
+    node.pass(0);
+    assert_eq!(node.deleted, []);
+    node.pass(DAY_MS);
+    assert!(node.files.is_empty() && node.marks.is_empty());
 }
 
 #[test]
 fn download_takes_only_what_it_needs_and_nothing_if_that_is_not_enough() {
     for (free_mib, is_optional, lost) in [
-        (750, false, 1),
-        (850, true, 0),
-        (850, false, 2),
-        (1_001, false, 0),
+        (650, false, 1),
+        (750, true, 0),
+        (750, false, 2),
+        (850, false, 0),
     ] {
         let mut node = SimulatedNode::new();
         node.keep(set(1, Checkpoints), sized(100));
         node.keep(task(2), with_results(200));
+        node.needed.insert(JobId(3));
+        node.keep(task(3), sized(100));
         let demand = SpaceDemand {
             free_bytes: free_mib * MIB,
             is_optional,

@@ -93,15 +93,14 @@ impl CheckpointCopier {
             |e: std::io::Error| FetchError::Transient(format!("the disk for copies: {e}"));
         self.store.abandon(record.key(job));
         let is_optional = self.transfers().urgent_fetches == 0;
-        let mut reserve_bytes = self.store.reserve_bytes;
-        if is_optional {
+        let cleaning_level = self.retention.cleaning_level(self.dir());
+        let reserve_bytes = match cleaning_level.map_err(disk_error)? {
+            0 => self.store.reserve_bytes,
             // A spare copy that gave way at once would be ordered again and again.
-            reserve_bytes = reserve_bytes.max(
-                self.retention
-                    .cleaning_level(self.dir())
-                    .map_err(disk_error)?,
-            );
-        }
+            level if is_optional => level.max(self.store.reserve_bytes),
+            // A task must get back the checkpoint that has given way here.
+            level => level.min(self.store.reserve_bytes),
+        };
         let demand = SpaceDemand {
             free_bytes: record.bytes.saturating_add(reserve_bytes),
             is_optional,

@@ -238,6 +238,11 @@ impl SimulatedNode {
         if set.is_checkpoint() && !facts.is_empty {
             assert!(!self.needed.contains(&set.job), "{set:?} is needed");
         }
+        let is_result = facts.awaits_fetch && !facts.is_saved;
+        assert!(
+            !is_result || cause == DeletionCause::Expired,
+            "{set:?} has results"
+        );
         self.deleted.push((set, cause));
     }
 
@@ -272,6 +277,7 @@ impl SimulatedNode {
                 held_bytes: bytes,
                 recent_bytes: recent.map(|(_, _, bytes)| bytes).sum(),
                 outside_bytes: 0,
+                recent_outside_bytes: 0,
                 written_bytes: bytes,
             }
         };
