@@ -19,6 +19,7 @@ class Scripts(Case):
         self.says(f"{told}; {{ berth job 1 -o json; scontrol show job 1; }} | grep -c private", "2", "0")
         refusal = "sbatch: error: #BERTH takes no `gpus`: a script says that with #SBATCH"
         self.says(r"printf '#!/bin/sh\n#BERTH gpus = 1\n' | sbatch", refusal)
+        self.says(r"""printf '#!/bin/sh\n#BERTH checkpoint.watch = "out/*"\n' | sbatch -H 2>&1 | grep -c 'has no effect'""", "1")
 
     def test_berth_sbatch_wraps_a_command_and_its_priority_reads_as_set(self) -> None:
         self.says("berth sbatch --parsable -b now+1hour --wrap true; scontrol update JobId=1 Priority=7; squeue -h -o %Q", "1", "7")

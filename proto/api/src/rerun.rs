@@ -39,6 +39,8 @@ pub struct ListedJobs {
 struct ElementRun {
     id: JobId,
     index: u32,
+    /// Those of its checkpoints.
+    steps: Vec<u64>,
     has_checkpoint: bool,
 }
 
@@ -47,9 +49,15 @@ impl ElementRun {
         Some(Self {
             id: job.id,
             index: job.element?.index,
+            steps: steps_of(job),
             has_checkpoint: job.newest_checkpoint().is_some(),
         })
     }
+}
+
+fn steps_of(job: &JobView) -> Vec<u64> {
+    let checkpoints = InheritedCheckpoint::from_job(job);
+    checkpoints.iter().map(|own| own.record.step).collect()
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -324,12 +332,8 @@ async fn checkpoint_sources<R: JobReader>(
     spec: &JobSpec,
     options: RerunOptions<'_>,
 ) -> Result<Vec<JobId>, R::Error> {
-    let has_step = |job: &JobView| {
-        let checkpoints = InheritedCheckpoint::from_job(job);
-        checkpoints
-            .iter()
-            .any(|checkpoint| Some(checkpoint.record.step) == options.step)
-    };
+    let is_chosen = |steps: &[u64]| options.step.is_some_and(|step| steps.contains(&step));
+    let has_step = |job: &JobView| is_chosen(&steps_of(job));
     let Some(array) = &spec.array else {
         let last = last_run(reader, job, options).await?;
         // The owner has read the step in the list of the job that they name.
@@ -355,7 +359,13 @@ async fn checkpoint_sources<R: JobReader>(
     for run in &runs {
         let mut states = vec![JobState::Failed, JobState::Cancelled, JobState::TimedOut];
         states.extend(options.chooses_checkpoint().then_some(JobState::Completed));
-        elements.extend(elements_in_states(reader, run.id, states).await?);
+        let mut found = elements_in_states(reader, run.id, states).await?;
+        // As for a single job, the run that the owner names comes first.
+        if run.id == job.id {
+            let named = Vec::from_iter(found.extract_if(.., |own| is_chosen(&own.steps)));
+            elements.splice(..0, named);
+        }
+        elements.extend(found);
     }
     // Elements that were cancelled before they started have no record of what they had inherited.
     if let Some(inherits) = inherits {

@@ -10,7 +10,7 @@ import threading
 from pathlib import Path
 from typing import NamedTuple
 
-from .pattern import ANSWER, BACKGROUND, SAVED, SAVED_STEP, SAVING, STEP_TIMES, WRITING, Pattern
+from .pattern import ANSWER, BACKGROUND, SAVED, SAVED_STEP, SAVING, STEP_TIMES, TRUSTS_FIRST_SAVE, WRITING, Pattern
 from .relay import Relay
 from .resume import file_time_ns, steps_until
 from .saves import Activity
@@ -61,6 +61,7 @@ class Observer:
             saved_ns=self._number(SAVED) or 0,
             is_asked=relay.is_asked,
             ending=None if ended is None else Ending(ended.time_ns, ended.is_well, self._interrupted_ns(ended)),
+            trusts_first_save=os.environ.get(TRUSTS_FIRST_SAVE) == "1",
         )
 
     def _interrupted_ns(self, end: End) -> int:

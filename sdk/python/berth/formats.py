@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import enum
 import json
+import pickle
 import pickletools
 import re
 import zipfile
 from pathlib import Path
+from typing import BinaryIO
 
 from .pattern import Found, numbers
 
@@ -24,6 +26,9 @@ POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", 
 TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
 #: Orbax writes this file first, and the time of the commit into it last.
 ORBAX = "_CHECKPOINT_METADATA"
+#: Opcodes that a length follows, and those that stand alone between them: a pickle's frames leave out large and tiny pieces.
+_LENGTH_BYTES = {pickle.FRAME: 8, pickle.BINBYTES: 4, pickle.BINBYTES8: 8, pickle.BYTEARRAY8: 8, pickle.BINUNICODE: 4, pickle.BINUNICODE8: 8}
+_BETWEEN_FRAMES = {opcode.code.encode("latin-1") for opcode in pickletools.opcodes if opcode.arg is None}
 #: What Transformers and Accelerate write before their last file.
 _STATE = ("model*.safetensors", "pytorch_model*.bin", "optimizer*", "scheduler*")
 
@@ -131,6 +136,8 @@ def check_file(file: Path, size: int) -> bool:
             if start.startswith(b"PK\x03\x04"):
                 # Of several archives in a row, nobody knows which is the last.
                 return min(entry.header_offset for entry in zipfile.ZipFile(stream).infolist()) == 0
+            if start[:2] in (b"\x80\x04", b"\x80\x05") and file.suffix != ".safetensors":
+                return _check_pickle(stream, size)
             if file.suffix == ".safetensors":
                 length = int.from_bytes(start, "little")
                 header = json.loads(stream.read(min(length, size, MAX_HEADER_BYTES)))
@@ -149,8 +156,32 @@ def check_file(file: Path, size: int) -> bool:
     return True
 
 
-def step_of(found: Found, counted: int | None = None, counts_up: bool = True) -> int | None:
-    """The step of a complete checkpoint, if its content or its name has it, or else the step that was counted."""
+def _check_pickle(stream: BinaryIO, size: int) -> bool:
+    """Skips from frame to frame. A pickle that raw data follows, or that has some inside as joblib's have, does not tell."""
+
+    def read(position: int, count: int) -> bytes:
+        stream.seek(position)
+        return stream.read(count)
+
+    position, ends_with_stop = 2, read(size - 1, 1) == pickle.STOP
+    while position < size:
+        code = read(position, 1)
+        if code in _LENGTH_BYTES:
+            position += 1 + _LENGTH_BYTES[code] + int.from_bytes(stream.read(_LENGTH_BYTES[code]), "little")
+            code = read(position - 1, 1) if code == pickle.FRAME and position <= size else b""
+        elif code in _BETWEEN_FRAMES:
+            position += 1
+        else:
+            return False
+        if code == pickle.STOP:
+            return position == size
+    if not ends_with_stop:
+        raise Incomplete("is cut off")
+    return False
+
+
+def step_of(found: Found, counted: int | None = None, counts_up: bool = True, above: str = "") -> int | None:
+    """The step of a complete checkpoint, if its content, its name or the directories `above` it have it, or else the one that was counted."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, zipfile.BadZipFile):
         if not found.is_file:
             return int(json.loads((found.path / "trainer_state.json").read_bytes())["global_step"])
@@ -158,7 +189,7 @@ def step_of(found: Found, counted: int | None = None, counts_up: bool = True) ->
     name = found.path.name
     if re.fullmatch(r"\d{1,15}", name) and found.named(ORBAX):
         return int(name)
-    number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", name)
+    number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", f"{name}/{above}")
     # A bare number may be an epoch, as in `model_3.pth`. Accelerate numbers its checkpoints, not their steps.
     if number is None and counts_up and counted is None and "epoch" not in name and not found.named("random_states_0.pkl"):
         number = re.fullmatch(r"\D*[-_](\d{1,9})(\.\w+)?", name)

@@ -5,36 +5,53 @@ from __future__ import annotations
 import contextlib
 import fnmatch
 import json
-from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from .parts import family
-from .pattern import HIDDEN
+from .pattern import HIDDEN, TEXT, numbers
+
+#: Most listings that a checkpoint passes on to later attempts.
+MAX_LISTINGS = 1024
 
 
-def misled_by(task_dir: Path, writes: Sequence[Path], *, has_trained: bool) -> Path | None:
-    """A checkpoint that was hidden from a listing which cannot have been a search for the job's own, which it has made in these `writes`.
+class Listing(NamedTuple):
+    process: str
+    #: Its pattern.
+    query: str
+    #: What was hidden from it, if anything.
+    hidden: str
 
-    Each line of the task's notes has a process, the pattern of a listing, and what was hidden from it, if anything.
-    """
-    notes = []
+
+def read(task_dir: Path, earlier: Iterable[Sequence[str]]) -> list[Listing]:
+    """Those of this task and of `earlier` attempts, or none if nothing was hidden."""
+    notes = [Listing(*listing) for listing in earlier]
     with contextlib.suppress(OSError):
         for line in (task_dir / HIDDEN).read_text().splitlines():
             with contextlib.suppress(ValueError):
                 process, query, hidden = json.loads(line)
-                notes.append((process, query, hidden))
-    own = set(writes)
+                notes.append(Listing(f"{task_dir}:{process}", query, hidden))
+    return notes[:MAX_LISTINGS] if any(note.hidden for note in notes) else []
+
+
+def misled_by(notes: Sequence[Listing], writes: Sequence[tuple[int, Path]], *, has_trained: bool) -> Path | None:
+    """A checkpoint that was hidden from a listing which cannot have been a search for the job's own, which it has made in these `writes`."""
+    # Scores and logs are no checkpoints, unless those of the others are text too.
+    if not has_trained and not any(TEXT.search(note.hidden) for note in notes):
+        writes = [(age, path) for age, path in writes if not TEXT.search(path.name)]
+    own = {path for _, path in writes}
     # A training may end before its first save.
     if has_trained and not own:
         return None
     # A program that walks a tree lists the directories of other runs, too.
     searching = {process for process, query, hidden in notes if not hidden and any(_finds(query, path.parents) for path in own)}
-    series = Counter(family(hidden) for hidden in {hidden for _, _, hidden in notes if hidden})
+    # An average is one file beside a series of another name, written once in an attempt and without training.
+    is_one_result = not has_trained and len(own) == 1 and len(set(writes)) == len(writes)
+    own_families = {family(str(path)) for path in own}
     for process, query, hidden in notes:
         if hidden and process not in searching:
-            # An average is one file beside a series of another name, written once and without training.
-            is_average = not has_trained and len(writes) == 1 and series[family(hidden)] > 1 and family(str(writes[0])) not in series
+            is_average = is_one_result and bool(numbers(Path(hidden))) and family(hidden) not in own_families
             if is_average or not _finds(query, own):
                 return Path(hidden)
     return None

@@ -31,6 +31,8 @@ READS_OTHERS = "BERTH_CHECKPOINT_READ_OTHERS"
 READ_OTHERS_HINT = f"To read other jobs' checkpoints, leave checkpoint.watch out of this job, or set {READS_OTHERS}=1 in its env"
 #: 1 if the job's owner has chosen the checkpoint, so that later ones have to give way.
 ROLLBACK = "BERTH_CHECKPOINT_ROLLBACK"
+#: With `1`, a first save counts as whole if its program dies right after it.
+TRUSTS_FIRST_SAVE = "BERTH_CHECKPOINT_TRUST_FIRST_SAVE"
 #: Files whose names begin like this are in the task's directory while a framework has a save pending.
 SAVING = "saving"
 #: What Accelerate's is called afterwards. It holds the step.
@@ -53,7 +55,7 @@ ANSWER = "answer"
 #: Files that a program finds by itself, beside the model that it is told.
 NO_MODEL = re.compile(r"(?<![a-z])(opt|optim|optimizer|ema|sched|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
 #: Files that a program writes at any time, and needs no more.
-LOG = re.compile(r"\.(log|out|err|csv|jsonl|png|jpg|html)$|tfevents|(?<![a-z])logs?(?![a-z])[^/]*\.txt$")
+LOG = re.compile(r"\.(log|out|err|csv|jsonl|png|jpe?g|gif|svg|pdf|mp4|wav|html)$|tfevents|(?<![a-z])logs?(?![a-z])[^/]*\.txt$")
 #: Those too, and settings and metrics, which may or may not belong to a save.
 TEXT = re.compile(rf"\.(json|ya?ml|toml|txt|py)$|{LOG.pattern}")
 #: Those that tell files of one save, or trainings of one job, from each other are kept.
@@ -66,7 +68,7 @@ def preference(name: str) -> tuple[bool, ...]:
     """Least for the one to go on from: of `last.pt`, `best.pt` and `optimizer.pt`, the first."""
     name = name.lower()
     is_no_model = bool(NO_MODEL.search(name) or LOG.search(name) or re.search("replay_buffer|vecnormalize", name))
-    return is_no_model, bool(TEXT.search(name)), "best" in name, not re.search("last|latest", name), "checkpoint" not in name
+    return is_no_model, bool(TEXT.search(name)) or name.endswith(".npy"), "best" in name, not re.search("last|latest", name), "checkpoint" not in name
 
 
 def numbers(path: Path) -> list[int]:

@@ -18,7 +18,9 @@ from .writes import SECOND, Ending, Seen, Write, WriteLog
 NOTE = "writes.json"
 
 
-def whole_on_disk(history: History, since_ns: int, there: Mapping[str, Seen], is_proven: Callable[[str], bool], check: Check) -> list[Write]:
+def whole_on_disk(
+    history: History, since_ns: int, there: Mapping[str, Seen], is_proven: Callable[[str], bool], check: Check, *, trusts_first_save: bool = False
+) -> list[Write]:
     """The newest whole state, or nothing if it is overwritten or gone. It reads no clock and no file.
 
     Files after `since_ns` that the history lacks are added to it. `is_proven` raises `Incomplete` for one that is cut off.
@@ -40,7 +42,8 @@ def whole_on_disk(history: History, since_ns: int, there: Mapping[str, Seen], is
             write.lack = str(lack)
     # A program that has merely paused since, as for an evaluation, is judged by the time.
     steps = steps if any(write.steps is not None and write.steps < (steps or 0) for write in history.writes[-1:]) else None
-    chosen = history.newest_whole(Activity(end_ns, history.processes or 1, steps, is_asynchronous=history.is_asynchronous, ending=ending), check)
+    activity = Activity(end_ns, history.processes or 1, steps, is_asynchronous=history.is_asynchronous, ending=ending)
+    chosen = history.newest_whole(activity._replace(trusts_first_save=trusts_first_save), check)
     return chosen or ([] if any(write.gone_ns for write in last) else last)
 
 

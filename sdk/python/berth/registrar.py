@@ -23,6 +23,7 @@ from .writes import SECOND, Ending, Write, WriteLog
 
 if TYPE_CHECKING:
     from .gather import Gatherer
+    from .listings import Listing
     from .recovery import RecoveryNote
 
 #: Shortest and longest pause between two looks at the disk.
@@ -55,6 +56,8 @@ class Registrar:
         # What is not this job's: as it was last seen, and since when.
         self._foreign: dict[Path, tuple[Found, int]] = {}
         self._said: set[object] = set()
+        # Since when each match has been waiting for its registration.
+        self._lacking_ns: dict[str, int] = {}
         self._step = resumed_step
         # The steps that went into the newest checkpoint.
         self._trained = trained
@@ -66,6 +69,8 @@ class Registrar:
         #: The steps that the program had made at a time since its start, and the step of the training that this was.
         self.steps_at: Callable[[int], int | None] = lambda _: None
         self.step_at: Callable[[int], int | None] = lambda _: None
+        #: The listings that the job's programs have made so far, if any was shortened.
+        self.listings: Callable[[], list[Listing]] = list
         #: Set if other nodes may have some of the files.
         self.gatherer: Gatherer | None = None
         self.note: RecoveryNote | None = None
@@ -122,9 +127,9 @@ class Registrar:
         self._to_pass, self._step, self._trained = self._step, 0, 0
 
     @property
-    def own_matches(self) -> list[Path]:
-        """The match of each recent write, also of earlier attempts."""
-        return [self.pattern.base / write.seen.match for write in self.history.writes if not write.seen.is_beside]
+    def own_matches(self) -> list[tuple[int, Path]]:
+        """The match of each recent write, and how many attempts ago that was."""
+        return [(write.age, self.pattern.base / write.seen.match) for write in self.history.writes if not write.seen.is_beside]
 
     @property
     def has_new(self) -> bool:
@@ -143,7 +148,7 @@ class Registrar:
         if self.note is not None:
             self.note.update(self.history)
         new = [write for write in chosen if write in unsaved]
-        if chosen and not self._are_only_logs(new):
+        if chosen and not self._are_byproducts(new):
             self._due = chosen, new
         self._complain(activity.now_ns, is_last=activity.ending is not None and not may_retry)
         if self._due is None or activity.now_ns < self._retry_ns and activity.ending is None:
@@ -160,10 +165,20 @@ class Registrar:
             self._say_once(new[0], f"{self.pattern.base / new[0].seen.match} is not registered: {error}")
         return None
 
-    def _are_only_logs(self, new: list[Write]) -> bool:
-        """Beside a series of weights they make no checkpoint, which would push a real one out and let the job be stopped."""
-        families = Counter(family(write.name) for write in self.history.writes if not TEXT.search(write.name))
-        return all(LOG.search(write.name) and write.name == write.seen.match for write in new) and max(families.values(), default=0) > 1
+    def _are_byproducts(self, new: list[Write]) -> bool:
+        """Those make no checkpoint, which would push a real one out, let the job be stopped, or be given to `checkpoint.resume`."""
+        counts = Counter(family(write.name) for write in self.history.writes)
+        has_weights = any(count > 1 and not TEXT.search(name) and not name.endswith(".npy") for name, count in counts.items())
+
+        def is_byproduct(name: str) -> bool:
+            if has_weights and (LOG.search(name) or name.endswith(".npy")):
+                return True
+            # A program may go on from a table of its results, or from a state that it keeps as text.
+            if not self.pattern.rest.endswith("*") or name.endswith((".csv", ".jsonl")):
+                return False
+            return bool(LOG.search(name) or TEXT.search(name) and counts[name] == 1)
+
+        return all(write.name == write.seen.match and is_byproduct(write.name) for write in new)
 
     def _check(self, match: str, gatherer: Gatherer | None) -> Evidence:
         found, hint = self._scanner.found.get(match, Found(self.pattern.base / match, {})), ""
@@ -180,9 +195,12 @@ class Registrar:
         """Says once for each series why it is not registered."""
         ignored = {} if self._step else {match: why for match, why in self._scanner.ignored.items() if is_last or "temporary" not in why}
         lacks = {**self.history.lacks, **ignored}
+        # The history has only the last writes of a file that never comes to rest.
+        self._lacking_ns = {match: self._lacking_ns.get(match, now_ns) for match in lacks}
         for match, lack in lacks.items():
             times = [write.ended_ns for write in self.history.writes if write.seen.match == match and not write.save]
-            if not LOG.search(match) and (is_last or now_ns - min(times, default=self._began_ns) >= COMPLAIN_NS):
+            since_ns = min(*times or [self._began_ns], self._lacking_ns[match])
+            if not LOG.search(match) and (is_last or now_ns - since_ns >= COMPLAIN_NS):
                 self._say_once((family(match), family(lack)), f"{self.pattern.base / match} is not registered: {lack}")
 
     def complain_if_nothing_matched(self) -> None:
@@ -217,7 +235,7 @@ class Registrar:
             return None
         directory, others = self._directory / f"watched-{step}", gatherer.others(parts, chosen) if gatherer else None
         links = {write.name: write.seen.link for write in chosen if write.seen.link}
-        record = snapshot.Record(step, self._trained, self._ownership.jobs if self._ownership else (), links, self.history.to_json())
+        record = snapshot.Record(step, self._trained, self._ownership.jobs if self._ownership else (), links, self.history.to_json(), self.listings())
 
         def copy_own() -> Saved:
             return Saved(step, directory, files=snapshot.take(parts, base, directory, record, others))
@@ -242,8 +260,8 @@ class Registrar:
         write = min(new, key=lambda write: (write.seen.is_beside, write.node > 0, preference(os.path.basename(write.seen.match))[:3]))
         path = self.pattern.base / write.seen.match
         found = next((part for part in parts if part.path == path), Found(path, {}))
-        counts_up = not self.history.naming.indexes.get(family(write.seen.match))
-        own = formats.step_of(found, self.step_at(min(one.ended_ns for one in new if one.seen.match == write.seen.match)), counts_up)
+        counts_up, above = not self.history.naming.indexes.get(family(write.seen.match)), os.path.dirname(write.seen.match)
+        own = formats.step_of(found, self.step_at(min(one.ended_ns for one in new if one.seen.match == write.seen.match)), counts_up, above)
         return (step or 0) if own is None else own
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import stat
 import tempfile
 import time
+from collections import defaultdict
 from pathlib import Path
 
 from . import formats, journal
@@ -15,7 +17,7 @@ from .formats import Evidence, Incomplete
 from .history import History
 from .ownership import Ownership, Verdict, Writer
 from .parts import family
-from .pattern import LOG, Found, Pattern, numbers
+from .pattern import LOG, TEXT, TRUSTS_FIRST_SAVE, Found, Pattern, numbers
 from .recovery import RecoveryNote, whole_on_disk
 from .scan import Scanner
 from .snapshot import Snapshot, copy_file, say
@@ -28,6 +30,7 @@ MAX_STAMPS = 256
 #: Why a newer save may have to give way.
 NOT_COMMON = "is not what the other nodes go on from"
 NOT_CHOSEN = "is not the checkpoint that was chosen"
+_COUNTER = re.compile(r"(step|epoch|iter|iteration|batch|update|ep|ba)s?\d+")
 _NOT_WHOLE = "may be half written, or of a save that was not finished"
 
 
@@ -62,7 +65,10 @@ class Restore:
         def check(match: str) -> Evidence:
             return scanner.check(scanner.found.get(match, Found(self._pattern.base / match, {})), history)
 
-        return whole_on_disk(history, since_ns, there, lambda name: scanner.is_proven(name, there[name]) or trusts_files, check)
+        def is_proven(name: str) -> bool:
+            return scanner.is_proven(name, there[name]) or trusts_files
+
+        return whole_on_disk(history, since_ns, there, is_proven, check, trusts_first_save=os.environ.get(TRUSTS_FIRST_SAVE) == "1")
 
     def clear_unfinished(self) -> None:
         """For an attempt without a checkpoint, whose program would take the half of a save that an earlier one has left."""
@@ -104,6 +110,7 @@ class Restore:
             newer = [] if newer_gives_way else self._newer_whole(snapshot, history, since_ns)
             staying = {Path(os.path.normpath(self._pattern.base / (write.name if write.seen.is_beside else write.seen.match))) for write in newer}
             self._put_parts(snapshot, staying, aside, newer_gives_way)
+            self._clear_additions(snapshot, staying, aside, newer_gives_way)
             self._clear_successors(snapshot, staying, since_ns, aside, newer_gives_way)
             self._put_pointers(snapshot, staying, aside)
             self._note.begin(history if newer else self._history_of_snapshot())
@@ -170,22 +177,42 @@ class Restore:
             link.parent.mkdir(parents=True, exist_ok=True)
             link.symlink_to(to)
 
+    def _clear_additions(self, snapshot: Snapshot, staying: set[Path], aside: Path, newer_gives_way: str) -> None:
+        """A watched directory may hold a series of saves, and then has the beginning of the next one."""
+        saved_ns, families = max(snapshot.times.values(), default=0), {family(str(file)) for file in snapshot.times}
+        kept = {above for file in snapshot.times for above in file.parents}
+        for found in (Found.at(part) for part in snapshot.parts if part not in staying and part.is_dir()):
+            added = [file for file, stamp in found.files.items() if file not in snapshot.times and stamp.modified_ns > saved_ns]
+            added = [file for file in added if family(str(file)) in families and not LOG.search(file.name)]
+            if added and not self._judge(found).jobs:
+                for path in sorted({next(path for path in (file, *file.parents) if path.parent in kept) for file in added}):
+                    set_aside(path, aside, newer_gives_way or _NOT_WHOLE)
+
     def _clear_successors(self, snapshot: Snapshot, staying: set[Path], since_ns: int, aside: Path, newer_gives_way: str) -> None:
-        """Programs take the checkpoint with the highest number, and would fail on it in every attempt, or mix it with others."""
+        """Programs take the newest checkpoint or that with the highest number, and would fail on it in every attempt, or mix it with others."""
         own = [part for part in (*snapshot.parts, *staying) if self._pattern.matches(part)]
-        highest: dict[tuple[Path, str], list[int]] = {}
+        own_families, matches, leaving = {family(str(part)) for part in own}, self._pattern.find(), set()
+        saved_ns = max([*snapshot.times.values(), *(found.modified_ns for found in matches if found.path in staying)], default=0)
+        siblings: dict[tuple[Path, str], list[Path]] = defaultdict(list)
         for part in own:
-            highest[part.parent, family(part.name)] = max(numbers(part), highest.get((part.parent, family(part.name)), []))
-        for found in self._pattern.find():
-            limit = highest.get((found.path.parent, family(found.path.name)))
-            if limit is None or found.path in own or found.path.is_symlink():
-                continue
-            is_later = found.modified_ns > max(snapshot.times.values(), default=0) and not staying
+            siblings[part.parent, family(part.name)].append(part)
+        for found in (found for found in matches if found.path not in own and not found.path.is_symlink()):
+            path, is_later = found.path, found.modified_ns > saved_ns
+            series = siblings[path.parent, family(path.name)]
+            is_successor = bool(series) and (is_later or numbers(path) > max(map(numbers, series)))
+            is_of_later_save = is_later and (family(str(path)) in own_families or newer_gives_way == NOT_CHOSEN and not TEXT.search(path.name))
             # Another job may be writing its own at this moment.
-            if (numbers(found.path) > limit or is_later) and not (verdict := self._judge(found)).jobs:
-                is_unfinished = found.modified_ns >= since_ns and verdict.writer == Writer.OWN
-                if newer_gives_way or is_unfinished or not self._looks_complete(found):
-                    set_aside(found.path, aside, newer_gives_way or _NOT_WHOLE)
+            if not (is_successor or is_of_later_save) or (verdict := self._judge(found)).jobs:
+                continue
+            if verdict.writer == Writer.OWN and (is_later or found.modified_ns >= since_ns):
+                leaving.add(path)
+            elif is_successor and any(_is_same_model(path, part) for part in series):
+                if newer_gives_way or not self._looks_complete(found):
+                    leaving.add(path)
+        # A program that looks for the highest `step-*` would find it empty.
+        kept = {above for found in matches if found.path not in leaving for above in found.path.parents} | {self._pattern.base}
+        for path in sorted({path.parent if path.parent not in kept and numbers(path.parent) else path for path in leaving}):
+            set_aside(path, aside, newer_gives_way or _NOT_WHOLE)
 
     def _looks_complete(self, found: Found) -> bool:
         """For what an earlier run has left. False, too, if half of it would look the same."""
@@ -197,6 +224,12 @@ class Restore:
             return formats.check_directory(found) != Evidence.NONE
         except Incomplete:
             return False
+
+
+def _is_same_model(path: Path, other: Path) -> bool:
+    """`resnet50-step90.pt` of an earlier run is no successor of `resnet18-step20.pt`."""
+    models = [re.findall(r"[a-z]+\d+(?=\D+\d)", _COUNTER.sub("-0", one.name.lower())) for one in (path, other)]
+    return models[0] == models[1]
 
 
 def _is_own_share(snapshot: Snapshot, part: Path) -> bool:

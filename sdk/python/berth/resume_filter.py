@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from .after import After
@@ -57,7 +57,9 @@ class ResumeFilter:
             query = f"{glob.escape(str(directory))}/*"
             if len(directory.parts) < self._depth - 1:
                 self._note_listing(query, "")
-            return [name for name in names if self._is_visible(directory / os.fsdecode(name), query)]
+            # The frame before this one is that of `_Listdir`.
+            caller = sys._getframe(2).f_code
+            return [name for name in names if self._is_visible(directory / os.fsdecode(name), query, caller)]
 
         # Like a built-in function, this does not become a method in a class.
         os.listdir = _Listdir(filtered)
@@ -130,7 +132,7 @@ class ResumeFilter:
             with contextlib.suppress(OSError, KeyError), Path(os.environ["BERTH_TASK_DIR"], HIDDEN).open("a") as notes:
                 notes.write(json.dumps([os.getpid(), os.path.realpath(query), hidden]) + "\n")
 
-    def _is_visible(self, name: Any, query: str) -> bool:
+    def _is_visible(self, name: Any, query: str, caller: CodeType | None = None) -> bool:
         path = self._checkpoint_of(name)
         if path is None:
             return True
@@ -143,7 +145,8 @@ class ResumeFilter:
             is_hidden = verdict.writer == Writer.OTHER or (verdict.is_foreign and bool(restored))
         if not is_hidden or self._is_named(path):
             return True
-        self._note_listing(query, str(path))
+        stem = re.split(r"[-_=]?\d", path.name)[0]
+        self._note_listing(f"{query[:-1]}{glob.escape(stem)}*" if caller and _selects(caller, stem) else query, str(path))
         if path not in self._reported:
             fix = "" if self._reported else f". {READ_OTHERS_HINT}"
             self._reported.add(path)
@@ -163,6 +166,13 @@ class ResumeFilter:
                 f"berth: {path} {verdict}, so this job does not resume from it. "
                 "Load $BERTH_RESUME_PATH, or give each job its own directory, such as out/$BERTH_JOB_ID"
             )
+
+
+def _selects(code: CodeType, stem: str) -> bool:
+    """True if a function picks the names of this series from its listing, as with `name.startswith("teacher")`."""
+    constants = [constant.rstrip("-_=") for constant in code.co_consts if isinstance(constant, str)]
+    inner = [constant for constant in code.co_consts if isinstance(constant, CodeType) and constant.co_name.startswith("<")]
+    return bool(stem) and "startswith" in code.co_names and stem in constants or any(_selects(one, stem) for one in inner)
 
 
 class _Listdir:

@@ -46,6 +46,8 @@ class Activity(NamedTuple):
     #: Berth will stop it at its next checkpoint.
     is_asked: bool = False
     ending: Ending | None = None
+    #: Its end shows that a first save is over, however it has ended.
+    trusts_first_save: bool = False
 
 
 #: Raises `Incomplete` for a match that lacks something.
@@ -267,7 +269,9 @@ class Search:
         if not unknown or self._is_first_save_over(unknown):
             return False
         for part in unknown:
-            self.lacks.setdefault(self.kept[part][-1].seen.match, "nothing shows yet that the first save of its kind was finished")
+            write = self.kept[part][-1]
+            hint = "; if it holds several saves, watch those instead" * (write.name != write.seen.match and bool(part.indexes))
+            self.lacks.setdefault(write.seen.match, f"nothing shows yet that the first save of its kind was finished{hint}")
             if "best" not in part.family.lower():
                 raise _Blocked
             self._drop(part, "")
@@ -281,6 +285,8 @@ class Search:
         others = [writes[0] for part, writes in self.parts.items() if not self.kept[part] and writes[0].began_ns > began_ns - PAUSE_NS]
         others = [write for write in others if not write.gone_ns and not LOG.search(write.name)]
         if self._is_over(last) and (not others or activity.ending is not None and activity.ending.has_finished):
+            return True
+        if activity.trusts_first_save and activity.ending and not others:
             return True
         evidence = self._evidence.get(last.seen.match, Evidence.NONE)
         is_vouched_for = evidence == Evidence.WHOLE and not any(map(self._lacks_ranks, unknown)) and activity.busy_ns <= last.ended_ns + SETTLE_NS

@@ -16,7 +16,7 @@ from .formats import Evidence, Incomplete
 from .history import History
 from .ownership import open_for_writing
 from .parts import family
-from .pattern import LOG, Found, Pattern, Stamp
+from .pattern import LOG, TEXT, Found, Pattern, Stamp
 from .writes import Ending, Seen, WriteLog
 
 #: Of a directory above the checkpoints, so many entries are searched for links.
@@ -214,7 +214,12 @@ def _is_pointer(found: Found, matches: list[Found]) -> bool:
 
 
 def _has_weights(found: Found) -> bool:
-    return any(_WEIGHTS.search(file.name) for file in found.files)
+    if any(_WEIGHTS.search(file.name) for file in found.files):
+        return True
+    # `torch.save` and `pickle` write under any name.
+    with contextlib.suppress(OSError, StopIteration), next(file for file in found.files if not TEXT.search(file.name)).open("rb") as stream:
+        return stream.read(2) in (b"PK", b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
+    return False
 
 
 def _is_run(found: Found) -> bool:

@@ -53,6 +53,8 @@ class Record:
     #: The links that lead into it, with their targets.
     pointers: Mapping[str, str] = field(default_factory=dict)
     history: Mapping[str, Any] | None = None
+    #: The listings that the work in it may rest on.
+    listings: Sequence[Sequence[str]] = ()
 
 
 def take(parts: list[Found], base: Path, directory: Path, record: Record, others: OtherShards | None = None) -> list[CheckpointFile]:
@@ -67,7 +69,7 @@ def take(parts: list[Found], base: Path, directory: Path, record: Record, others
     absolute = {name: os.path.relpath(os.path.realpath(to), base) for name, to in record.pointers.items() if os.path.isabs(to)}
     pointers = {name: [absolute.get(name, to), name in absolute] for name, to in record.pointers.items()}
     index: dict[str, Any] = {"parts": names, "modified_ns": times, "links": links, "modes": modes, "pointers": pointers}
-    index.update(step=record.step, trained=record.trained, jobs=list(record.jobs), history=record.history)
+    index.update(step=record.step, trained=record.trained, jobs=list(record.jobs), history=record.history, listings=list(record.listings))
     if others is not None:
         times = {name: ns for name, ns in times.items() if name not in others.outdated}
         kept = [name for name in names if any(Path(file).is_relative_to(name) for file in times)]
@@ -125,6 +127,7 @@ class Snapshot:
         self.jobs: list[str] = index.get("jobs", [])
         #: None if an earlier release has registered it.
         self.history: dict[str, Any] | None = index.get("history")
+        self.listings: list[list[str]] = index.get("listings", [])
         #: Its files come from several nodes.
         self.is_sharded = bool(index.get("counts"))
         self._files, self._pattern = directory / FILES, pattern

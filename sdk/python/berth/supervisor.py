@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import errno
+import functools
 import glob
 import os
 import resource
@@ -123,6 +124,7 @@ def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, owners
     try:
         registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), restore.history(), step, trained, ownership)
         registrar.note = note
+        registrar.listings = functools.partial(listings.read, Path(os.environ["BERTH_TASK_DIR"]), snapshot.listings if snapshot else ())
         writer = _join_nodes(pattern, ownership, registrar)
         # A program may choose another of a series. What else matches, such as pretrained weights, is no work of this job.
         series = {family(str(part)) for part in parts}
@@ -230,8 +232,8 @@ def _supervise(command: list[str], registrar: Registrar, resumption: Resumption,
                 say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
         relay.close(CLOSE_SECONDS)
     code = end.result().code
-    if code == 0 and relay.is_first and (hidden := listings.misled_by(task_dir, registrar.own_matches, has_trained=relay.step is not None)):
-        say(f"this job fails, since {hidden} was hidden from a listing that was no search for its own checkpoint. {READ_OTHERS_HINT}")
+    if code == 0 and relay.is_first and (hidden := listings.misled_by(registrar.listings(), registrar.own_matches, has_trained=relay.step is not None)):
+        say(f"this job fails, since {hidden} was hidden from a listing that was no search for its own checkpoint. {READ_OTHERS_HINT}, and start it afresh")
         return 1
     return code
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 from unittest import mock
 
-from berth import restore, scan, snapshot
+from berth import listings, restore, scan, snapshot
+from berth.history import History
 from berth.writes import SECOND
 from test_watched import ZIP, OnDisk, torch_file
 
@@ -69,6 +71,72 @@ class SavePartsTest(OnDisk):
             self.take(0, ended_well=False)
             self.restart(None)
             self.assertEqual(sorted(self.there()), ["net-10.pt"] * is_kept + ["train.log"])
+
+    def test_a_first_save_that_is_trusted_outlives_a_crash_right_after_it(self):
+        self.start("*")
+        self.write(at(10, "net.pt"))
+        os.environ["BERTH_CHECKPOINT_TRUST_FIRST_SAVE"] = "1"
+        self.restart(None)
+        self.assertEqual(self.there(), at(10, "net.pt"))
+        self.start("*")
+        self.known = {"trusts_first_save": True}
+        self.write(at(10, "net.pt"))
+        self.assertIsNone(self.take(1))
+        self.assertIsNotNone(self.take(0, ended_well=False))
+
+    def test_later_saves_give_way_wherever_the_pattern_has_their_step(self):
+        for watch, above in (("step-*/*.pt", ""), ("*", "save/")):
+            names = (above + "step-{}/net.pt", above + "step-{}/optim.pt")
+            self.start(watch)
+            saved = self.save(at(10, *names))
+            self.write(at(20, names[0]))
+            self.restart(saved)
+            self.assertEqual((self.there(), len(self.aside())), (at(10, *names), 1))
+            self.assertFalse((self.out / above / "step-20").exists())
+
+    def test_the_step_may_be_in_the_name_of_a_directory_above(self):
+        self.start("step-*/*.pt")
+        self.assertEqual(self.save(at(10, "step-{}/net.pt")).step, 10)
+
+    def test_going_back_undoes_saves_of_any_name_but_not_those_of_an_earlier_model(self):
+        self.start("*")
+        earlier = {"resnet50_step90.pt": b"w"}
+        self.write(earlier, is_seen=False)
+        os.utime(self.out / "resnet50_step90.pt", (1, 1))
+        self.supervise(History())
+        saved = self.save(at(10, "resnet18_step{}.pt"))
+        self.save({**at(20, "final.pt"), "notes.txt": b"n"})
+        self.restart(saved, restore.NOT_CHOSEN)
+        self.assertEqual(self.there(), {**earlier, **at(10, "resnet18_step{}.pt"), "notes.txt": b"n"})
+
+    def test_settings_logs_and_predictions_are_nothing_to_go_on_from(self):
+        self.start("*")
+        self.write({"args.yaml": b"lr", "train.log": b"loss"})
+        self.assertIsNone(self.take())
+        for step in (10, 20):
+            self.assertEqual(self.save(at(step, "net_{}.pt", "preds_{}.npy")).path.name, f"net_{step}.pt")
+        self.write(at(25, "preds_{}.npy"))
+        self.assertIsNone(self.take())
+
+    def test_a_directory_of_states_under_any_name_is_part_of_the_save(self):
+        self.start("*")
+        self.assertEqual(len(self.save(at(10, "models/net_{}.pth", "states/{}.state")).parts), 2)
+
+    def test_a_shortened_listing_counts_in_later_attempts_too(self):
+        self.start("*.pt")
+        (self.root / "hidden").write_text(json.dumps([1, "/out/teacher-*", "/out/teacher-1.pt"]))
+        self.registrar.listings = lambda: listings.read(self.root, ())
+        saved = self.save(at(10, "student-{}.pt"))
+        self.restart(saved)
+        notes = listings.read(self.root / "next", saved.listings)
+        self.assertEqual(listings.misled_by(notes, self.registrar.own_matches, has_trained=True).name, "teacher-1.pt")
+
+    def test_a_pickle_shows_whether_it_is_whole(self):
+        whole = pickle.dumps([1, b"w" * 200_000, list(range(50_000)), b"w" * 70_000], 4)
+        for content, after, is_taken in ((whole, 0, True), (whole[:-1], 100, False), (whole[:100_000], 100, False), (whole + b"raw", 100, True)):
+            self.start("state.pkl")
+            self.write({"state.pkl": content})
+            self.assertEqual(self.take(after, ended_well=False) is not None, is_taken, len(content))
 
     def test_a_part_that_is_not_in_every_save_delays_at_most_two(self):
         self.start("*.pt")

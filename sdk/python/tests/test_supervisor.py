@@ -250,6 +250,8 @@ class SupervisorTest(unittest.TestCase):
                     ("print(len(os.listdir('out/big'))); save('out/small/net-1.bin'); save('out/small/net-2.bin')", 0, 1, "0"),
                     ("print(len(list(pathlib.Path('out/big').glob('*')))); save('out/big/mean.bin')", 0, 1, "0"),
                     ("print(len(glob.glob('out/*/net-1.bin')) - 1); save('out/own/net-1.bin')", 0, 0, "0"),
+                    ("print(sum(n.startswith('net') for n in os.listdir('out/big'))); save('out/big/kid-1.bin'); save('out/big/kid-2.bin')", 0, 1, "0"),
+                    ("print(sum(n.startswith('own') for n in os.listdir('out/big'))); save('out/big/own-1.bin'); save('out/big/own-2.bin')", 0, 0, "0"),
                 ),
                 2,
             ):

@@ -14,6 +14,7 @@ use crate::options::SlurmOptions;
 use crate::{SlurmError, script};
 
 const PBS_IGNORED_WARNING: &str = "#PBS and #BSUB lines are ignored in a script with #SBATCH lines";
+const WATCH_IGNORED_WARNING: &str = "checkpoint.watch has no effect in a batch script; save to a shared file system, or submit a job file";
 /// Group keys that `#BERTH` lines may set. They apply to every component.
 const GROUP_KEYS: [&str; 6] = [
     "gpu_memory",
@@ -118,6 +119,9 @@ impl ScriptDirectives {
         .map_err(ScriptError::Options)?;
         if self.has_untranslated_lines {
             draft.caveats.push(PBS_IGNORED_WARNING.to_owned());
+        }
+        if draft.spec.checkpoint.watch.is_some() {
+            draft.caveats.push(WATCH_IGNORED_WARNING.to_owned());
         }
         // Apply the `GROUP_KEYS` to every component.
         for group in &mut draft.spec.groups {
