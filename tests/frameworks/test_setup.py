@@ -166,8 +166,9 @@ class Requests(ProjectOnCluster):
             ("uv run --with dep==1.0 python -m dep", "dep 1.0"),
         ]:
             self.assertIn(expected, self.output_of(self.submit("uv.lock", command=f"({command}) 2>&1")))
-        both = self.submit("uv.lock", command="uv run --extra old true && uv run --extra new true")
-        self.assertIn("different versions", self.failure_of(both))
+        both = "uv run --extra old true 2>&1 && uv run --extra new true 2>&1"
+        self.assertIn("different versions", self.failure_of(self.submit("uv.lock", command=both)))
+        self.assertIn("lacks dep", self.output_of(self.submit({"file": "uv.lock", "allow_fallback": True}, command=both)))
 
     def test_extension_is_compiled_once_or_fails_the_setup(self) -> None:
         files = {

@@ -38,8 +38,8 @@ pub(super) const KEYS: &[KeySpec] = &[
     key(
         "allow_fallback",
         ValueKind::Bool,
-        "false",
-        "Accept a build in which an [extension of your own packages](../jobs/setup.md#compiled-extensions) was not compiled",
+        "false; true on a cluster that began before 0.6.0",
+        "Run without the extras, groups and [extensions](../jobs/setup.md#compiled-extensions) that cannot be built",
     ),
     key(
         "dir",
@@ -75,7 +75,7 @@ pub(super) fn read(
             .replace("\r\n", "\n");
         recipe.inputs = table.strings("inputs", errors).unwrap_or_default();
         recipe.env_names = table.strings("env", errors).unwrap_or_default();
-        recipe.allow_fallback = table.boolean("allow_fallback", errors).unwrap_or_default();
+        recipe.allow_fallback = table.boolean("allow_fallback", errors);
         recipe.directory = table.string("dir", errors).unwrap_or_default();
         recipe.timeout_ms = table
             .duration_ms("timeout", errors)

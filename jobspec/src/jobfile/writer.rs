@@ -354,8 +354,8 @@ fn setup_keys(spec: &JobSpec, recipe: &BuildRecipe) -> Value {
     if !recipe.env_names.is_empty() {
         keys["env"] = json!(recipe.env_names);
     }
-    if recipe.allow_fallback {
-        keys["allow_fallback"] = true.into();
+    if let Some(is_allowed) = recipe.allow_fallback {
+        keys["allow_fallback"] = is_allowed.into();
     }
     if recipe.timeout_ms != DEFAULT_TIMEOUT_MS {
         keys["timeout"] = json!(exact_duration(recipe.timeout_ms));

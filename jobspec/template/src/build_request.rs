@@ -16,7 +16,6 @@ const MAX_SYNCS: usize = 16;
 
 struct RequestReader<'r> {
     recipe: &'r BuildRecipe,
-    refuses_unused_selection: bool,
     /// The options of `uv sync` in `setup.script`, if it runs that.
     script_options: Option<Vec<String>>,
     request: BuildRequest,
@@ -26,16 +25,14 @@ struct RequestReader<'r> {
     uv_errors: Vec<ValidationError>,
 }
 
-/// Fails if the job asks for something that one build cannot give it. With `refuses_unused_selection`, that includes
-/// extras and groups while `setup` installs another file than `uv.lock`.
+/// Fails if the job asks for something that one build cannot give it. If the job may do without, the result is `None`.
 pub fn build_request(
     spec: &JobSpec,
     recipe: &BuildRecipe,
-    refuses_unused_selection: bool,
-) -> Result<BuildRequest, Vec<ValidationError>> {
+    is_new_cluster: bool,
+) -> Result<Option<BuildRequest>, Vec<ValidationError>> {
     let mut reader = RequestReader {
         recipe,
-        refuses_unused_selection,
         script_options: sync_options_in(&recipe.script),
         request: BuildRequest::default(),
         uv_count: 0,
@@ -57,12 +54,14 @@ pub fn build_request(
     if request.syncs == [UvSync::default()] {
         request.syncs.clear();
     }
-    request.for_gpus = spec.groups.iter().any(has_gpus);
-    if errors.is_empty() {
-        Ok(request)
-    } else {
-        Err(errors)
+    // A build for GPUs can fail where one for CPUs has worked.
+    let may_differ = is_new_cluster || recipe.allow_fallback.is_some();
+    request.for_gpus = may_differ && spec.groups.iter().any(has_gpus);
+    request.is_required = !recipe.allow_fallback.unwrap_or(!is_new_cluster);
+    if request.is_required && !errors.is_empty() {
+        return Err(errors);
     }
+    Ok(errors.is_empty().then_some(request))
 }
 
 fn has_gpus(group: &GroupSpec) -> bool {
@@ -195,7 +194,7 @@ impl RequestReader<'_> {
         self.uv_count += 1;
         let has_lock = self.recipe.package_manager() == Some(PackageManager::Uv);
         if !has_lock && self.script_options.is_none() {
-            if let Some(option) = uv.selection().filter(|_| self.refuses_unused_selection) {
+            if let Some(option) = uv.selection() {
                 self.uv_errors.push(ValidationError::new(
                     "setup",
                     format!("uv's `{option:.80}` has no effect, since `setup` does not install `uv.lock`"),

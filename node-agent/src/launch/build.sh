@@ -141,14 +141,23 @@ pip_versions() {
 
 uv_sync() { (unset UV_FROZEN; uv sync --locked --inexact "$@"); }
 
+# Installs uv's defaults in place of what the command has asked for, if the job allows that.
+fall_back() {
+    [ -n "$allow_fallback" ] && [ -n "$uv_root" ] || exit 1
+    echo "berth: the environment lacks what uv's options ask for, as setup.allow_fallback permits"
+    sync_requested() { uv_sync "$@"; }
+    sync_requested "$@"
+}
+
 install_uv() {
     has uv || missing uv
     cd "${file%/*}"
     editable=$(awk -F'"' '/^name = /{name=$2} /^source = [{] editable/{print "--no-install-package=" name}' uv.lock)
-    sync_requested $editable
-    if ! check_requested $editable; then
+    if ! sync_requested $editable; then
+        fall_back $editable
+    elif ! check_requested $editable; then
         echo "berth: the job's uv commands need different versions of a package; submit them as separate jobs"
-        exit 1
+        fall_back $editable
     fi
     if [ -z "$editable" ] || sync_requested; then return; fi
     if [ -n "$compiled_dirs" ] && [ -z "$allow_fallback" ]; then
@@ -191,7 +200,7 @@ run_script() {
     if has bash; then bash -eo pipefail -c "$script"; else sh -ec "$script"; fi
     # The script's own `uv sync` removes what only the command asks for.
     case $script in *"uv sync"*)
-        if [ -n "$uv_root" ]; then cd "$uv_root" && sync_requested; fi
+        if [ -n "$uv_root" ]; then cd "$uv_root" && sync_requested || [ -n "$allow_fallback" ]; fi
     esac
 }
 
@@ -221,7 +230,7 @@ finish_extensions() {
 guard_uv() {
     case $script in *"uv sync"* | *"uv pip uninstall"*) return ;; esac
     [ "$manager" = uv ] && [ ! -e "$prefix/bin/uv" ] || return 0
-    printf '#!/bin/sh\nuv="%s"\n%s' "$(command -v uv)" "$uv_guard" > "$prefix/bin/uv"
+    printf '#!/bin/sh\nuv="%s" allow_fallback=%s\n%s' "$(command -v uv)" "$allow_fallback" "$uv_guard" > "$prefix/bin/uv"
     chmod +x "$prefix/bin/uv"
 }
 

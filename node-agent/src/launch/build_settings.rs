@@ -130,7 +130,7 @@ pub(super) fn shell_text(recipe: &BuildRecipe, inputs: &Path, host: &BuildHost) 
             },
         ),
         ("compiled_dirs", compiled.join("\n")),
-        ("allow_fallback", flag(recipe.allow_fallback)),
+        ("allow_fallback", flag(!request.is_required)),
         (
             "extension_check",
             if compiled.is_empty() {

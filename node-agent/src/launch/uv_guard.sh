@@ -1,5 +1,5 @@
 # Stands before uv in a built environment, where `uv run` installs nothing. It fails a command whose extras or groups the build
-# did not know of, such as one in a Makefile. The build sets $uv to the real program.
+# did not know of, such as one in a Makefile. The build sets $uv to the real program, and $allow_fallback.
 selection= pending= subcommand=
 for word in "$@"; do
     case $pending:$word in
@@ -24,7 +24,7 @@ case $subcommand$selection in run*--extra=* | run*--group=* | run*--only-group=*
         awk '/^ [-+] / { sub(/==.*/, "", $2); count[$2] += $1 == "+" ? 1 : -1 } END { for (name in count) if (count[name] > 0) printf " %s", name }')
     if [ -n "$missing" ]; then
         echo "berth: the job's environment lacks$missing; add \`uv sync --locked$selection\` to setup.script" >&2
-        exit 1
+        [ -n "$allow_fallback" ] || exit 1
     fi
 esac
 exec "$uv" "$@"

@@ -32,7 +32,7 @@ convert! {
     }
 }
 
-convert! { BuildRequest: From<v1::BuildRequest> { syncs, variables, for_gpus } }
+convert! { BuildRequest: From<v1::BuildRequest> { syncs, variables, for_gpus, is_required } }
 
 convert! { UvSync: From<v1::UvSync> { directory, options } }
 

@@ -38,9 +38,9 @@ pub struct BuildRecipe {
     /// Further names in the job's `env` whose values identify the environment.
     #[serde(default)]
     pub env_names: Vec<String>,
-    /// The build succeeds although an extension in `compiled_dirs` was not compiled.
+    /// The job may run without what cannot be built. `None` allows that on a cluster that began before 0.6.0.
     #[serde(default)]
-    pub allow_fallback: bool,
+    pub allow_fallback: Option<bool>,
     /// The local packages that compile something.
     #[serde(default)]
     pub compiled_dirs: Vec<String>,
@@ -50,7 +50,7 @@ pub struct BuildRecipe {
     /// The lines that run uv in the shell scripts that the job's commands name.
     #[serde(default)]
     pub uv_commands: Vec<String>,
-    /// Set by the leader. `None` for jobs from before 0.6.0.
+    /// Set by the leader. `None` builds as 0.5.0 does.
     #[serde(default)]
     pub build_request: Option<BuildRequest>,
 }
@@ -64,6 +64,8 @@ pub struct BuildRequest {
     pub variables: BTreeMap<String, String>,
     /// The job has GPUs, so the build is told of the node's.
     pub for_gpus: bool,
+    /// The build fails unless it has all of this, and every extension in `compiled_dirs`.
+    pub is_required: bool,
 }
 
 /// One run of `uv sync`.
@@ -111,11 +113,11 @@ impl BuildRecipe {
     }
 
     pub(crate) fn needs_release_0_6(&self) -> bool {
-        self.build_request.is_some() || self.allow_fallback || !self.env_names.is_empty()
+        self.build_request.is_some() || self.allow_fallback.is_some() || !self.env_names.is_empty()
     }
 
     /// True if an agent of 0.5.0 would silently build less than the job asks for.
-    pub(crate) fn needs_current_agent(&self) -> bool {
+    pub fn needs_current_agent(&self) -> bool {
         self.build_request
             .as_ref()
             .is_some_and(|request| !request.syncs.is_empty() || !self.compiled_dirs.is_empty())

@@ -161,7 +161,7 @@ impl WorldLayout {
         }
         amend(&mut rendered);
         let resume_from = checkpoint_stores::resume_records(state, job, attempt);
-        checkpoint_stores::mark_rollback(job, &resume_from, &mut rendered);
+        checkpoint_stores::instruct_supervisor(state, job, &resume_from, &mut rendered);
         let ports = world::task_ports(spec, attempt);
         let groups = groups_of(job, attempt);
         let epoch = format_args!("epoch-{}", attempt.epoch);

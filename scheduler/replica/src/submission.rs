@@ -213,8 +213,11 @@ fn set_build_request(state: &State, spec: &mut Arc<JobSpec>) -> Result<(), Vec<V
     };
     if state.cluster_version >= RELEASE_0_6 {
         let is_new_cluster = state.initial_version >= RELEASE_0_6;
-        let request = berth_template::build_request(spec, &recipe, is_new_cluster)?;
-        recipe.build_request = Some(request);
+        recipe.build_request = berth_template::build_request(spec, &recipe, is_new_cluster)?;
+        let is_optional = recipe.build_request.iter().any(|own| !own.is_required);
+        if is_optional && recipe.needs_current_agent() && has_older_builders(state) {
+            recipe.build_request = None;
+        }
     } else {
         // Older masters would drop these.
         recipe.compiled_dirs.clear();
@@ -223,6 +226,13 @@ fn set_build_request(state: &State, spec: &mut Arc<JobSpec>) -> Result<(), Vec<V
     }
     Arc::make_mut(Arc::make_mut(spec).setup.get_or_insert_default()).build = Some(recipe);
     Ok(())
+}
+
+fn has_older_builders(state: &State) -> bool {
+    let present = state.nodes.values().filter(|node| !node.lost);
+    present
+        .map(|node| &node.spec.admission.capabilities)
+        .any(|agent| agent.builds && !agent.build_requests)
 }
 
 /// Clears the fields that older masters would drop.

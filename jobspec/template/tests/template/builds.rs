@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_template::{build_env, build_request};
 use berth_types::JobEnvironment;
-use berth_types::builds::{BuildRecipe, BuildRequest};
+use berth_types::builds::BuildRecipe;
 
 use super::*;
 
@@ -30,7 +30,7 @@ fn job(command: Vec<String>, env: &str) -> JobSpec {
 fn syncs(spec: &JobSpec, recipe: &BuildRecipe) -> String {
     match build_request(spec, recipe, true) {
         Ok(request) => {
-            let syncs = request.syncs.iter();
+            let syncs = request.iter().flat_map(|request| &request.syncs);
             let texts = syncs.map(|sync| format!("{}: {}", sync.directory, sync.options.join(" ")));
             Vec::from_iter(texts).join(" | ")
         }
@@ -105,15 +105,39 @@ fn script_that_installs_the_same_extras_is_left_alone() {
 }
 
 #[test]
-fn extra_without_a_lock_is_refused_only_on_request() {
+fn extra_without_a_lock_is_refused() {
     let spec = job(shell("uv run --extra a t"), "");
     let mut pip = recipe("");
     pip.file = "/p/requirements.txt".into();
     assert!(syncs(&spec, &pip).contains("has no effect"));
-    assert_eq!(
-        build_request(&spec, &pip, false),
-        Ok(BuildRequest::default())
-    );
+}
+
+#[test]
+fn older_cluster_refuses_and_requires_nothing_unless_the_job_says_so() {
+    for (is_new_cluster, allow_fallback, is_required, for_gpus) in [
+        (true, None, true, true),
+        (true, Some(true), false, true),
+        (false, None, false, false),
+        (false, Some(false), true, true),
+    ] {
+        let recipe = BuildRecipe {
+            allow_fallback,
+            ..recipe("")
+        };
+        let request_for = |command| {
+            let mut spec = job(shell(command), "");
+            spec.groups[0].resources.milligpu = 1_000;
+            build_request(&spec, &recipe, is_new_cluster)
+        };
+        let request = request_for("uv run --extra a t").unwrap().unwrap();
+        assert_eq!(request.syncs[0].options, ["--extra=a"]);
+        assert_eq!(
+            (request.is_required, request.for_gpus),
+            (is_required, for_gpus)
+        );
+        let unknown = request_for("uv run --novel t");
+        assert_eq!(unknown.ok(), (!is_required).then_some(None));
+    }
 }
 
 #[test]
@@ -128,7 +152,7 @@ fn only_variables_that_a_build_may_read_identify_it() {
     let mut recipe = recipe("make $IN_SCRIPT");
     recipe.env_names = list(&["NAMED"]);
     recipe.read_variables = list(&["IN_FILE"]);
-    let request = build_request(&spec, &recipe, true).unwrap();
+    let request = build_request(&spec, &recipe, true).unwrap().unwrap();
     let pairs = request
         .variables
         .iter()

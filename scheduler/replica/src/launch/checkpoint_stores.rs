@@ -6,6 +6,7 @@ use berth_agent_protocol::{DurableCopy, LaunchTask, ResumeSource};
 use berth_state::checkpoint::copies::{is_on_present_nodes, reachable_checkpoints, shard_holders};
 use berth_state::{Job, Node, State};
 use berth_template::ExpandedJob;
+use berth_types::cluster_version::RELEASE_0_6;
 use berth_types::{Attempt, CheckpointKey, CheckpointRecord, NodeId, StoreAccess, StoreUrl};
 
 use super::LaunchBuilder;
@@ -35,8 +36,9 @@ pub(super) fn resume_records(
     records.into()
 }
 
-/// Tells the supervisor of watched checkpoints that later saves on its disk must give way.
-pub(super) fn mark_rollback(
+/// Sets the variables that the supervisor of watched checkpoints reads.
+pub(super) fn instruct_supervisor(
+    state: &State,
     job: &Job,
     resume_from: &[CheckpointRecord],
     rendered: &mut ExpandedJob,
@@ -44,10 +46,14 @@ pub(super) fn mark_rollback(
     let is_chosen = resume_from
         .first()
         .is_some_and(|record| job.is_chosen_checkpoint(record.epoch));
-    if is_chosen && rendered.watch.is_some() {
-        rendered
-            .env
-            .insert("BERTH_CHECKPOINT_ROLLBACK".to_owned(), "1".to_owned());
+    let is_old_cluster = state.initial_version < RELEASE_0_6;
+    for (name, is_set) in [
+        ("BERTH_CHECKPOINT_ROLLBACK", is_chosen),
+        ("BERTH_CHECKPOINT_TRUST_FIRST_SAVE", is_old_cluster),
+    ] {
+        if is_set && rendered.watch.is_some() {
+            rendered.env.entry(name.to_owned()).or_insert("1".into());
+        }
     }
 }
 

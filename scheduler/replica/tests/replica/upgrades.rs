@@ -1,10 +1,14 @@
 //! Tests that new commands and fields are used only once all masters are upgraded.
 
+use std::sync::Arc;
+
 use berth_api::{Request, Response};
 use berth_state::command::CLUSTER_VERSION;
-use berth_types::{HealthOrder, MasterId, NodeSpec};
+use berth_types::builds::{BuildRecipe, DEFAULT_TIMEOUT_MS};
+use berth_types::cluster_version::{RELEASE_0_5, RELEASE_0_6};
+use berth_types::{CheckpointWatch, HealthOrder, JobEnvironment, MasterId, NodeSpec};
 
-use crate::cluster::{FIRST_BOOT, ReplicaCluster, node};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, gang, node};
 
 #[test]
 fn new_command_is_rejected_until_all_masters_are_upgraded() {
@@ -66,4 +70,62 @@ fn new_node_fields_are_recorded_once_all_masters_are_upgraded() {
     cluster.run(1_000);
     cluster.heartbeat_and_run([1], 200);
     assert_eq!(metrics_after_heartbeat(&mut cluster), "10.9.0.1:9400");
+}
+
+fn cluster_that_began_at(version: u32) -> ReplicaCluster {
+    let mut cluster = ReplicaCluster::new(1);
+    let mut state = cluster.state().clone();
+    state.initial_version = version;
+    cluster.restart_from(&state, 1);
+    cluster
+}
+
+#[test]
+fn first_save_is_trusted_only_on_a_cluster_that_began_before_0_6() {
+    for (version, expected) in [(RELEASE_0_5, Some("1")), (RELEASE_0_6, None)] {
+        let mut cluster = cluster_that_began_at(version);
+        let mut spec = node("n1");
+        spec.admission.capabilities.files = true;
+        cluster.connect_as(1, spec, FIRST_BOOT, Vec::new());
+        let mut spec = gang(1);
+        spec.checkpoint.watch = Some(Arc::new(CheckpointWatch {
+            pattern: "out/*".into(),
+            ..CheckpointWatch::default()
+        }));
+        cluster.submit(spec);
+        cluster.heartbeat_and_run([1], 500);
+        let launches = cluster.take_launches(1);
+        let value = launches[0].env.get("BERTH_CHECKPOINT_TRUST_FIRST_SAVE");
+        assert_eq!(value.map(String::as_str), expected);
+    }
+}
+
+#[test]
+fn extras_wait_for_new_agents_only_where_they_are_required() {
+    for (version, is_agent_new, has_request) in [
+        (RELEASE_0_5, false, false),
+        (RELEASE_0_5, true, true),
+        (RELEASE_0_6, false, true),
+    ] {
+        let mut cluster = cluster_that_began_at(version);
+        let mut spec = node("n1");
+        spec.admission.capabilities.builds = true;
+        spec.admission.capabilities.build_requests = is_agent_new;
+        cluster.connect_as(1, spec, FIRST_BOOT, Vec::new());
+        let mut spec = gang(1);
+        spec.groups[0].command = ["uv", "run", "--extra=a", "t"].map(Into::into).into();
+        let recipe = BuildRecipe {
+            directory: "/p".into(),
+            file: "/p/uv.lock".into(),
+            timeout_ms: DEFAULT_TIMEOUT_MS,
+            ..BuildRecipe::default()
+        };
+        spec.setup = Some(Arc::new(JobEnvironment {
+            build: Some(recipe),
+            ..JobEnvironment::default()
+        }));
+        let job = cluster.submit(spec);
+        let recipe = cluster.state().jobs[&job].spec.build_recipe().unwrap();
+        assert_eq!(recipe.build_request.is_some(), has_request);
+    }
 }

@@ -105,8 +105,7 @@ pub(crate) fn environment_id_of(spec: &JobSpec) -> Option<EnvironmentId> {
     let bytes = if let Some(request) = &recipe.build_request {
         let compiled = recipe.compiled_dirs.iter();
         parts.extend(compiled.map(|dir| recipe.in_archive(dir)));
-        let identity = (parts, request, recipe.allow_fallback);
-        berth_codec::to_vec(RecordLayout::Growing, &identity)
+        berth_codec::to_vec(RecordLayout::Growing, &(parts, request))
     } else {
         for (name, value) in spec.env.iter() {
             if TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
