@@ -122,6 +122,7 @@ async fn update_and_roll_back(
     address: &str,
     metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
+    let first = berth_json(cluster, &["job", SERVICE]).await?;
     let started = Instant::now();
     submit(cluster, "exec python3 tokens.py $BERTH_PORT second")
         .await?
@@ -132,6 +133,8 @@ async fn update_and_roll_back(
         broken.code != Some(0) && broken.stderr.contains("rolled back"),
         "{broken:?}"
     );
+    // A replica of the first version gets requests until the gateway has heard that it drains.
+    run_berth(cluster, &["wait", first["id"].as_str().context("no id")?]).await?;
     let response = streams::post_completion(address, SERVICE).await;
     ensure!(response.contains("of second"), "{response}");
     Ok(())
