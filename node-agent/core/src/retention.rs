@@ -97,6 +97,8 @@ pub struct Retention {
     is_drained: bool,
     /// Since when the reserve is missing although nothing is left to delete.
     short_since_ms: Option<u64>,
+    /// The job that was stopped in this shortage, and whose files stay.
+    stopped_filler: Option<JobId>,
     /// Logs have been cut since `next_step` last returned `None`.
     has_cut_logs: bool,
     is_waiting: bool,
@@ -118,6 +120,7 @@ impl Retention {
             is_strict: false,
             is_drained: shortage.is_some(),
             short_since_ms: None,
+            stopped_filler: None,
             has_cut_logs: false,
             is_waiting: false,
         };
@@ -200,6 +203,7 @@ impl Retention {
         // Files outside the data directory stay, and the job's successor would add to them.
         if filler.writes.held_bytes < bytes / 2 {
             self.short_since_ms = Some(now_ms.saturating_sub(DRAIN_DELAY_MS));
+            self.stopped_filler = Some(job);
         }
         let evidence = format!(
             "it had just written {} MiB, and {} MiB were left (`disk.reserve`)",
@@ -285,6 +289,7 @@ impl Retention {
         let reserve = self.config.reserve_bytes;
         if !space.wants_cleaning(reserve) {
             self.short_since_ms = None;
+            self.stopped_filler = None;
             self.shares.is_waived = false;
             self.fillers.on_enough_space(now_ms, space);
             return None;
@@ -351,6 +356,11 @@ impl Retention {
         }
         self.is_drained = true;
         self.fillers.reset(now_ms, space);
+        if let Some(job) = self.stopped_filler.take() {
+            return Some(RetentionStep::Drain(format!(
+                "{shortage}; job {job} has filled it"
+            )));
+        }
         let running = self.fillers.largest_job();
         let holders = self.ledger.largest_kept(space.disk).into_iter();
         let largest = holders.chain(running).max_by_key(|(_, bytes)| *bytes);

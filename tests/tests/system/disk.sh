@@ -151,7 +151,7 @@ check_fillers() {
     mkdir "$DISK/home"
     check_filler 'for i in $(seq 100); do head -c 1M /dev/zero > part-$i; sleep 0.1; done' "work_dir = '$DISK/home'"
     eventually is_node draining
-    says "job $filler holds" berth node n1
+    says "job $filler has filled it" berth node n1
     check_neighbour
     test -s "$DISK/home/part-1"
     rm -r "$DISK/home"

@@ -130,8 +130,7 @@ impl FillerDetector {
     }
 
     pub(super) fn largest_job(&self) -> Option<(JobId, u64)> {
-        let outside = |own: &JobWrites| own.outside_bytes.min(own.written_bytes);
-        let held = (self.surveyed.iter()).map(|own| (own.job, own.held_bytes + outside(own)));
+        let held = self.surveyed.iter().map(|own| (own.job, own.held_bytes));
         held.max_by_key(|(_, bytes)| *bytes)
     }
 
