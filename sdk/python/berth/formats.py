@@ -189,7 +189,7 @@ def step_of(found: Found, counted: int | None = None, counts_up: bool = True, ab
     name = found.path.name
     if re.fullmatch(r"\d{1,15}", name) and found.named(ORBAX):
         return int(name)
-    number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", f"{name}/{above}")
+    number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", f"{name}/{above}") or re.search(r"(?<!\d)(\d{1,15})[-_]steps", name)
     # A bare number may be an epoch, as in `model_3.pth`. Accelerate numbers its checkpoints, not their steps.
     if number is None and counts_up and counted is None and "epoch" not in name and not found.named("random_states_0.pkl"):
         number = re.fullmatch(r"\D*[-_](\d{1,9})(\.\w+)?", name)

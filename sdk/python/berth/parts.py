@@ -113,8 +113,8 @@ class Naming:
 
 
 def _inner_indexes(writes: list[Write]) -> list[int]:
-    """Inside a directory, a number tells parts apart if the directory has several such files."""
-    values: dict[tuple[str, int], set[int]] = defaultdict(set)
+    """Inside a directory, a number tells parts apart if the directory has several such files, unless it is a folder of saves."""
+    values: dict[tuple[str, int], list[int]] = defaultdict(list)
     ranks: set[int] = set()
     for write in writes:
         name = _parse(write.name)
@@ -122,8 +122,19 @@ def _inner_indexes(writes: list[Write]) -> list[int]:
             if position in name.ranks:
                 ranks.add(position)
             elif position in name.bare:
-                values[write.seen.match, position].add(name.numbers[position])
-    return sorted(ranks | {position for (_, position), numbers in values.items() if len(numbers) > 1})
+                values[write.seen.match, position].append(name.numbers[position])
+    # The names in a folder of saves are not written again, and their numbers are not 0, 1, 2…
+    is_rewritten = len({(write.name, write.age) for write in writes}) < len(writes)
+    for (match, position), numbers in values.items():
+        is_range = min(numbers) <= 1 and max(numbers) - min(numbers) < len(set(numbers))
+        if len(set(numbers)) > 1 and (is_rewritten or is_range or _parse(match).numbers):
+            ranks.add(position)
+    return sorted(ranks)
+
+
+def counts_up(earlier: Write, later: Write) -> bool:
+    """True if two files of one part are saves in the same folder."""
+    return not _parse(later.seen.match).numbers and _parse(earlier.name).numbers < _parse(later.name).numbers
 
 
 def _match_indexes(writes: list[Write], learned: set[int], processes: int) -> set[int]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from .formats import Evidence, Incomplete
 from .pairing import MAX_LEAD, MAX_PAUSE_NS, PAUSE_NS, Doubt, Habits, Pairing, Series, pair
-from .parts import Naming, Part, may_be_of_rank
+from .parts import Naming, Part, counts_up, may_be_of_rank
 from .pattern import LOG, NO_MODEL, TEXT
 from .writes import SECOND, SETTLE_NS, Ending, Write
 
@@ -258,7 +258,7 @@ class Search:
         if not writes or writes[0].save or writes[0].seen.is_beside:
             return True
         # Files with random names in one directory are one write.
-        is_repeated = any(write.name == writes[0].name or write.seen.match != writes[0].seen.match for write in writes[1:])
+        is_repeated = any(write.name == writes[0].name or write.seen.match != writes[0].seen.match or counts_up(writes[0], write) for write in writes[1:])
         return is_repeated and (len(writes) > 1 + 2 * self._lacks_ranks(part)) and len(self.kept[part]) > len(self.parts[part]) - len(writes) + 1
 
     def _drop_unconfirmed(self) -> bool:

@@ -224,8 +224,11 @@ def _has_weights(found: Found) -> bool:
 
 def _is_run(found: Found) -> bool:
     """True for the directory of a whole run."""
-    if _WHOLE_NAME.fullmatch(found.path.name) or not any(LOG.search(file.name) for file in found.files):
+    if not any(LOG.search(file.name) for file in found.files):
         return False
+    if _WHOLE_NAME.fullmatch(found.path.name):
+        # Its name may be the date of a run.
+        return bool(found.named("*.log", "*tfevents*")) and all(TEXT.search(file.name) for file in found.files)
     with contextlib.suppress(Incomplete, OSError):
         return formats.check_directory(found) == Evidence.NONE
     return False

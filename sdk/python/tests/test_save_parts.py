@@ -94,6 +94,21 @@ class SavePartsTest(OnDisk):
             self.assertEqual((self.there(), len(self.aside())), (at(10, *names), 1))
             self.assertFalse((self.out / above / "step-20").exists())
 
+    def test_a_folder_of_saves_is_registered_although_it_never_rests_for_long(self):
+        for names in (("all/net_{}.pt", "all/optim_{}.pt"), ("all/step-{}/net.pt", "all/step-{}/optim.pt")):
+            self.start("*")
+            self.write(at(10, *names))
+            self.assertIsNone(self.take(20))
+            self.write(at(20, names[0]))
+            self.assertIsNone(self.take(5))
+            self.assertEqual(len(self.save(at(20, names[1]), after=5).times), 4)
+
+    def test_a_folder_of_logs_that_is_named_by_its_date_holds_no_save_back(self):
+        self.start("*")
+        self.write({"20270104_183316/run.log": b"loss", "20270104_183316/config.py": b"lr"})
+        with (self.out / "20270104_183316/run.log").open("a"):
+            self.assertEqual(self.save(at(10, "iter_{}.pth")).path.name, "iter_10.pth")
+
     def test_the_step_may_be_in_the_name_of_a_directory_above(self):
         self.start("step-*/*.pt")
         self.assertEqual(self.save(at(10, "step-{}/net.pt")).step, 10)
