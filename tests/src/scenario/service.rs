@@ -134,7 +134,8 @@ async fn update_and_roll_back(
         "{broken:?}"
     );
     // A replica of the first version gets requests until the gateway has heard that it drains.
-    run_berth(cluster, &["wait", first["id"].as_str().context("no id")?]).await?;
+    let first = first["id"].as_str().context("no id")?.parse()?;
+    wait_completed(&cluster.client()?, first).await?;
     let response = streams::post_completion(address, SERVICE).await;
     ensure!(response.contains("of second"), "{response}");
     Ok(())
