@@ -26,9 +26,9 @@ POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", 
 TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
 #: Orbax writes this file first, and the time of the commit into it last.
 ORBAX = "_CHECKPOINT_METADATA"
-#: Opcodes that a length follows, and those that stand alone between them: a pickle's frames leave out large and tiny pieces.
+#: Opcodes that a length follows, and the short ones between them, with their arguments' sizes: a pickle's frames leave out large and tiny pieces.
 _LENGTH_BYTES = {pickle.FRAME: 8, pickle.BINBYTES: 4, pickle.BINBYTES8: 8, pickle.BYTEARRAY8: 8, pickle.BINUNICODE: 4, pickle.BINUNICODE8: 8}
-_BETWEEN_FRAMES = {opcode.code.encode("latin-1") for opcode in pickletools.opcodes if opcode.arg is None}
+_BETWEEN_FRAMES = {one.code.encode("latin-1"): one.arg.n if one.arg else 0 for one in pickletools.opcodes if not one.arg or 0 < one.arg.n < 3}
 #: What Transformers and Accelerate write before their last file.
 _STATE = ("model*.safetensors", "pytorch_model*.bin", "optimizer*", "scheduler*")
 
@@ -170,7 +170,7 @@ def _check_pickle(stream: BinaryIO, size: int) -> bool:
             position += 1 + _LENGTH_BYTES[code] + int.from_bytes(stream.read(_LENGTH_BYTES[code]), "little")
             code = read(position - 1, 1) if code == pickle.FRAME and position <= size else b""
         elif code in _BETWEEN_FRAMES:
-            position += 1
+            position += 1 + _BETWEEN_FRAMES[code]
         else:
             return False
         if code == pickle.STOP:

@@ -137,7 +137,10 @@ class _ByOrder:
         is_doubtful = is_doubtful or pause_ns > habits.pause_ns
         if is_doubtful and following is not None and _gap_ns(write, following) < pause_ns:
             return False
-        if not is_doubtful and pause_ns > 0:
+        # In the reverse of their usual order, they may be the end of one save and the beginning of the next.
+        if self._leaders == {side} and pause_ns < write.blind_ns and not habits.is_synchronous and not habits.are_ranks:
+            self._has_lost_count = True
+        elif not is_doubtful and pause_ns > 0:
             self._leaders.add(1 - side)
         result.partners.update({head: write, write: head})
         if following is not None:

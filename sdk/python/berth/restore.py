@@ -204,11 +204,10 @@ class Restore:
             # Another job may be writing its own at this moment.
             if not (is_successor or is_of_later_save) or (verdict := self._judge(found)).jobs:
                 continue
-            if verdict.writer == Writer.OWN and (is_later or found.modified_ns >= since_ns):
+            is_own_work = verdict.writer == Writer.OWN and (is_later or found.modified_ns >= since_ns)
+            is_in_the_way = is_successor and any(_is_same_model(path, part) for part in series)
+            if is_own_work or is_in_the_way and (newer_gives_way or not self._looks_complete(found)):
                 leaving.add(path)
-            elif is_successor and any(_is_same_model(path, part) for part in series):
-                if newer_gives_way or not self._looks_complete(found):
-                    leaving.add(path)
         # A program that looks for the highest `step-*` would find it empty.
         kept = {above for found in matches if found.path not in leaving for above in found.path.parents} | {self._pattern.base}
         for path in sorted({path.parent if path.parent not in kept and numbers(path.parent) else path for path in leaving}):

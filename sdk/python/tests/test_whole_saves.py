@@ -20,6 +20,8 @@ from berth.saves import Activity
 from berth.writes import SECOND, Ending, Seen, WriteLog
 
 RUNS = 400
+#: Saves in the background that follow each other at once, with a file that is replaced before anybody has seen it.
+RARE_SEEDS = (505701,)
 PARTS = (["model", "optimizer", "scheduler", "ema", "extra"], ["generator", "critic", "replay", "encoder", "counts"])
 LAYOUTS = ("{part}{rank}.pt", "{part}{rank}-{step}.pt", "step-{step}/{part}{rank}.pt", "last/{part}{rank}.pt", "step{step}_{part}{rank}.pt")
 RANKS = ("_rank{}", "-shard-{}", "_rank_{:02}")
@@ -213,7 +215,7 @@ def simulate(seed):
 class WholeSavesTest(unittest.TestCase):
     def test_no_resume_is_from_a_mixed_or_partial_save(self):
         registered = 0
-        for seed in range(RUNS):
+        for seed in (*range(RUNS), *RARE_SEEDS):
             with self.subTest(seed=seed):
                 registered += simulate(seed)["registered"]
         self.assertGreater(registered, RUNS)
