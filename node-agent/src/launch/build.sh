@@ -145,7 +145,7 @@ uv_sync() { (unset UV_FROZEN; uv sync --locked --inexact "$@"); }
 fall_back() {
     [ -n "$allow_fallback" ] && [ -n "$uv_root" ] || exit 1
     echo "berth: the environment lacks what uv's options ask for, as setup.allow_fallback permits"
-    sync_requested() { uv_sync "$@"; }
+    sync_requested() { uv_sync --exact "$@"; }
     sync_requested "$@"
 }
 
