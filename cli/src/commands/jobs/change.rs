@@ -82,7 +82,8 @@ async fn roll_back_paused(
             .attempt
             .as_ref()
             .is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)));
-        if !job.reason.starts_with("JobHeld") && !is_stopping {
+        // The leader says why a service has no step to go back to.
+        if !job.reason.starts_with("JobHeld") && !is_stopping && job.spec.service.is_none() {
             return Err(CliError::usage(
                 format!("job {text} is not paused"),
                 format!(

@@ -45,6 +45,23 @@ async fn job_goes_back_to_a_step_whether_paused_running_or_cancelled() {
 }
 
 #[tokio::test]
+async fn array_goes_back_to_a_step_of_the_run_that_is_named() {
+    let cluster = small_cluster().await;
+    let script = format!(
+        "{PRELUDE}{{
+        mkdir 0 1
+        berth submit job.toml --wait --set array=0-1 --set 'command=cd $BERTH_ARRAY_INDEX; sh ../train.sh' \\
+            --set 'checkpoint.watch=$BERTH_ARRAY_INDEX/out/step-*'
+        berth requeue 1 --step 1 --set env.LAST=2; berth wait 4
+        berth requeue 1 --step 3; berth wait 7
+        }} >&2
+        echo $(cat 0/starts 1/starts)"
+    );
+    let output = run_as(&cluster, "ada", &script).await.ok().unwrap();
+    assert_eq!(output, "0 1 3 0 1 3");
+}
+
+#[tokio::test]
 async fn completed_job_continues_only_if_asked_and_is_not_overwritten_silently() {
     let cluster = small_cluster().await;
     let script = format!(
