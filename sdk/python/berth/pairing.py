@@ -102,7 +102,10 @@ class _ByOrder:
             if number > 1 and self._pause_ns(events[number - 2][0], write) > habits.pause_ns:
                 self._has_led = self._has_lost_count = False
             self._has_lost_count |= not habits.is_synchronous and write in self._unseen
-            self._add(write, side, events[number][0] if number < len(events) else None)
+            following = events[number][0] if number < len(events) else None
+            if self._has_lost_count:
+                self.result.doubts[write] = Doubt(write, habits.pause_ns, following)
+            self._add(write, side, following)
 
     def _add(self, write: Write, side: int, following: Write | None) -> None:
         queue = self._queue
@@ -137,8 +140,9 @@ class _ByOrder:
         is_doubtful = is_doubtful or pause_ns > habits.pause_ns
         if is_doubtful and following is not None and _gap_ns(write, following) < pause_ns:
             return False
-        # In the reverse of their usual order, they may be the end of one save and the beginning of the next.
-        if self._leaders == {side} and pause_ns < write.blind_ns and not habits.is_synchronous and not habits.are_ranks:
+        # Out of their usual order, they may be the end of one save and the beginning of the next.
+        is_reversed = self._leaders == {side} and pause_ns < write.blind_ns or len(self._leaders) == 1 and write.ended_ns < head.ended_ns
+        if is_reversed and not habits.is_synchronous and not habits.are_ranks:
             self._has_lost_count = True
         elif not is_doubtful and pause_ns > 0:
             self._leaders.add(1 - side)
@@ -148,7 +152,9 @@ class _ByOrder:
         # Ranks that save in the background keep no common pace, unless they are much closer to each other than to the next save.
         may_drift = habits.are_ranks and not habits.is_synchronous
         if is_doubtful or may_drift or self._has_led or self._has_lost_count:
-            quiet_ns = habits.pause_ns if self._has_lost_count else (1 + may_drift) * pause_ns
+            skew_ns = max(pause_ns, result.pause_ns)
+            quiet_ns = max(2 * skew_ns, min(4 * skew_ns, habits.pause_ns)) if may_drift else pause_ns
+            quiet_ns = habits.pause_ns if self._has_lost_count else quiet_ns
             result.doubts[head] = result.doubts[write] = Doubt(write, quiet_ns, following)
         return True
 

@@ -187,10 +187,10 @@ class Search:
         before = [one for one in self.parts[other] if one.order < (partner or write).order]
         if not is_firm and sum(one not in pairing.partners for one in before[-3:]) > 1:
             return False
+        is_log = not is_firm and bool(TEXT.search(other.family) or TEXT.search(part.family))
+        if write in pairing.doubts and (partner or is_firm) and not is_log and not self._is_resolved(pairing.doubts[write]):
+            return True
         if partner is not None:
-            is_log = not is_firm and bool(TEXT.search(other.family) or TEXT.search(part.family))
-            if write in pairing.doubts and not is_log and not self._is_resolved(pairing.doubts[write]):
-                return True
             # A file that the program has deleted for good, or a log that never comes to rest, was no part of the save.
             may_lapse = not is_firm and (partner is awaited and partner.gone_ns or TEXT.search(other.family))
             return partner in self._dropped(other) and not (may_lapse and self._quiet_ns(write.ended_ns) >= PATIENCE_NS)
