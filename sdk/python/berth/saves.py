@@ -208,9 +208,14 @@ class Search:
         return is_firm or not self._is_over(write) and self._quiet_ns(write.ended_ns) < max(PATIENCE_NS, self._pause_ns)
 
     def _is_resolved(self, doubt: Doubt) -> bool:
-        if doubt.following is not None:
-            return doubt.following.age < doubt.later.age or doubt.following.began_ns - doubt.later.ended_ns >= doubt.quiet_ns
-        return self._quiet_ns(doubt.later.ended_ns) >= min(doubt.quiet_ns, PATIENCE_NS) or self._is_over(doubt.later)
+        later, following = doubt.later, doubt.following
+        # A rank that saves in the background does not rest while it writes its other parts.
+        needs_rest = self._activity.is_asynchronous and doubt.quiet_ns >= self._pause_ns
+        if following is not None:
+            gap_ns = self._pause_between(later, following) if needs_rest else following.began_ns - later.ended_ns
+            return following.age < later.age or gap_ns >= doubt.quiet_ns
+        others = [writes[-1].ended_ns for writes in self._sample if needs_rest and not TEXT.search(writes[-1].name)]
+        return self._quiet_ns(max([later.ended_ns, *others])) >= min(doubt.quiet_ns, PATIENCE_NS) or self._is_over(later)
 
     def _is_firm(self, parts: tuple[Part, Part]) -> bool:
         """True if neither is of use without the other, so that time alone does not end the wait."""
