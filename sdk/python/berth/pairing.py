@@ -152,8 +152,7 @@ class _ByOrder:
         # Ranks that save in the background keep no common pace, unless they are much closer to each other than to the next save.
         may_drift = habits.are_ranks and not habits.is_synchronous
         if is_doubtful or may_drift or self._has_led or self._has_lost_count:
-            skew_ns = max(pause_ns, result.pause_ns)
-            quiet_ns = max(2 * skew_ns, min(4 * skew_ns, habits.pause_ns)) if may_drift else pause_ns
+            quiet_ns = max(2 * pause_ns, min(4 * max(pause_ns, result.pause_ns), PAUSE_NS)) if may_drift else pause_ns
             quiet_ns = habits.pause_ns if self._has_lost_count else quiet_ns
             result.doubts[head] = result.doubts[write] = Doubt(write, quiet_ns, following)
         return True

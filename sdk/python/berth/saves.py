@@ -209,13 +209,20 @@ class Search:
 
     def _is_resolved(self, doubt: Doubt) -> bool:
         later, following = doubt.later, doubt.following
+        if following is not None and following.age < later.age:
+            return True
+        needed_ns, since_ns = doubt.quiet_ns if following else min(doubt.quiet_ns, PATIENCE_NS), later.ended_ns
         # A rank that saves in the background does not rest while it writes its other parts.
-        needs_rest = self._activity.is_asynchronous and doubt.quiet_ns >= self._pause_ns
+        if self._activity.is_asynchronous and doubt.quiet_ns >= self._pause_ns:
+            others = (write for writes in self._sample if not TEXT.search(writes[-1].name) for write in writes if write.order > later.order)
+            for write in sorted((write for write in others if not following or write.order < following.order), key=lambda write: write.order):
+                if write.began_ns - since_ns >= PAUSE_NS:
+                    break
+                since_ns = max(since_ns, write.ended_ns)
+            needed_ns = max(PAUSE_NS, needed_ns - (since_ns - later.ended_ns))
         if following is not None:
-            gap_ns = self._pause_between(later, following) if needs_rest else following.began_ns - later.ended_ns
-            return following.age < later.age or gap_ns >= doubt.quiet_ns
-        others = [writes[-1].ended_ns for writes in self._sample if needs_rest and not TEXT.search(writes[-1].name)]
-        return self._quiet_ns(max([later.ended_ns, *others])) >= min(doubt.quiet_ns, PATIENCE_NS) or self._is_over(later)
+            return following.began_ns - since_ns >= needed_ns
+        return self._quiet_ns(since_ns) >= needed_ns or self._is_over(later)
 
     def _is_firm(self, parts: tuple[Part, Part]) -> bool:
         """True if neither is of use without the other, so that time alone does not end the wait."""

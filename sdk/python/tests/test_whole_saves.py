@@ -20,8 +20,8 @@ from berth.saves import Activity
 from berth.writes import SECOND, Ending, Seen, WriteLog
 
 RUNS = 400
-#: Saves in the background that follow each other at once, with a file that is replaced before anybody has seen it.
-RARE_SEEDS = (505701, 703721, 902367, 1009046, 1019807, 1030559, 1056855)
+#: Saves in the background under the same names, whose ranks drift apart, or whose files are replaced unseen.
+RARE_SEEDS = (505701, 703721, 902367, 1009046, 1019807, 1030559, 1056855, 3007103, 3008168, 3008604)
 PARTS = (["model", "optimizer", "scheduler", "ema", "extra"], ["generator", "critic", "replay", "encoder", "counts"])
 LAYOUTS = ("{part}{rank}.pt", "{part}{rank}-{step}.pt", "step-{step}/{part}{rank}.pt", "last/{part}{rank}.pt", "step{step}_{part}{rank}.pt")
 RANKS = ("_rank{}", "-shard-{}", "_rank_{:02}")
