@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::{FinishedJob, State};
-use berth_types::{CheckpointKey, Epoch, JobId, TaskKey};
+use berth_types::{AttemptEnd, CheckpointKey, Epoch, JobId, TaskKey};
 
 use super::CheckResult;
 use crate::report::ChaosViolation;
@@ -57,9 +57,68 @@ impl RollbackChecker {
     }
 
     pub(crate) fn explains_failure(&self, record: &FinishedJob) -> bool {
-        let last = record.job.past.last();
-        last.is_some_and(|past| past.end.is_from_lost())
-            && record.job.has_rolled_back(Epoch(0))
-            && self.bereft.contains(&record.job.id)
+        let job = &record.job;
+        let has_rolled_back = job.has_rolled_back(Epoch(0));
+        (job.past.last()).is_some_and(|past| self.explains_end(job.id, &past.end, has_rolled_back))
+    }
+
+    fn explains_end(&self, job: JobId, end: &AttemptEnd, has_rolled_back: bool) -> bool {
+        end.is_from_lost() && has_rolled_back && self.bereft.contains(&job)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::Rank;
+
+    use super::*;
+
+    const JOB: JobId = JobId(1);
+    const TASK: TaskKey = TaskKey {
+        job: JOB,
+        epoch: Epoch(3),
+        rank: Rank(0),
+    };
+
+    fn checkpoint(epoch: u32, step: u64) -> CheckpointKey {
+        CheckpointKey {
+            job: JOB,
+            epoch: Epoch(epoch),
+            step,
+        }
+    }
+
+    #[test]
+    fn resume_from_a_discarded_checkpoint_is_refused() {
+        let mut checker = RollbackChecker::default();
+        checker
+            .chosen
+            .insert(JOB, (Epoch(1), Some(checkpoint(1, 20))));
+        for (epoch, step, is_allowed) in
+            [(1, 10, true), (1, 20, true), (1, 30, false), (2, 30, true)]
+        {
+            let verdict = checker.on_resume(TASK, Some(checkpoint(epoch, step)), false);
+            assert_eq!(verdict.is_ok(), is_allowed, "{epoch} {step}");
+        }
+    }
+
+    #[test]
+    fn failure_is_excused_only_after_a_rollback_and_a_loss_that_a_task_has_seen() {
+        let not_started = |reason: &str| AttemptEnd::NotStarted {
+            reason: reason.to_owned(),
+        };
+        let lost = not_started(AttemptEnd::CHOSEN_LOST);
+        let mut checker = RollbackChecker::default();
+        for (resume, has_met_damage, is_excused) in [
+            (None, false, false),
+            (Some(checkpoint(1, 10)), true, false),
+            (None, true, true),
+        ] {
+            assert!(checker.on_resume(TASK, resume, has_met_damage).is_ok());
+            assert_eq!(checker.explains_end(JOB, &lost, true), is_excused);
+        }
+        assert!(!checker.explains_end(JOB, &lost, false));
+        assert!(!checker.explains_end(JobId(2), &lost, true));
+        assert!(!checker.explains_end(JOB, &not_started("no such program"), true));
     }
 }
