@@ -5,8 +5,8 @@
 
 use rustix::process::{Pid, Signal};
 
-use crate::gpu::procfs::{children, has_signal_handler};
-use crate::keeper::orphans::{raw_pid, read_environ};
+use crate::gpu::procfs::{children, has_signal_handler, parent_and_start};
+use crate::keeper::orphans::{raw_pid, read_environ, to_pid};
 use crate::task::manifest::TaskManifest;
 
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "zsh", "ksh"];
@@ -45,8 +45,9 @@ impl SparedHelpers {
     pub(crate) fn includes(self, pid: Pid, ancestor: Pid) -> bool {
         match self {
             Self::None => false,
-            Self::LoaderWorkers => is_loader_worker(pid),
-            Self::All => is_loader_worker(pid) || !is_launcher_of(ancestor, pid),
+            _ if is_loader_worker(pid) || is_fork_server(pid) => true,
+            Self::LoaderWorkers => false,
+            Self::All => !is_launcher_of(ancestor, pid),
         }
     }
 }
@@ -67,6 +68,23 @@ fn is_loader_worker(pid: Pid) -> bool {
             && ![Signal::ILL, Signal::ABORT].into_iter().any(catches))
 }
 
+/// From Python 3.14 on, `multiprocessing` has this process fork its children, and a loader's workers end with it. They
+/// keep its command line.
+fn is_fork_server(pid: Pid) -> bool {
+    let command = read(pid, "cmdline");
+    let parent = parent_and_start(raw_pid(pid)).and_then(|(parent, _)| to_pid(parent));
+    command.contains("from multiprocessing.forkserver import main")
+        && parent.is_some_and(|parent| read(parent, "cmdline") != command)
+}
+
+/// Those of further descendants belong to a rank that this process has launched.
+fn has_loader_workers(pid: Pid) -> bool {
+    children(pid).into_iter().any(|child| {
+        is_loader_worker(child)
+            || (is_fork_server(child) && children(child).into_iter().any(is_loader_worker))
+    })
+}
+
 fn is_launcher_of(ancestor: Pid, pid: Pid) -> bool {
     let blocked_in = read(ancestor, "wchan");
     let is_waiting = WAITS_FOR_CHILDREN
@@ -74,7 +92,7 @@ fn is_launcher_of(ancestor: Pid, pid: Pid) -> bool {
         .any(|name| blocked_in.contains(name));
     SHELLS.contains(&read(ancestor, "comm").as_str())
         // A rank waits in the same way for its next batch.
-        || (is_waiting && !children(ancestor).into_iter().any(is_loader_worker))
+        || (is_waiting && !has_loader_workers(ancestor))
         || rank_variables(ancestor) != rank_variables(pid)
 }
 
