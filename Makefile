@@ -23,7 +23,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: benchmarks train test-distributions test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: benchmarks train test-distributions test-cloud test-storage bench-storage bench-storage-memory bench-etcd bench-history bench-scripts bench-gpu kubernetes bench-kubernetes image
 .PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
 .PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
 .PHONY: api-reference api-check api-breaking
@@ -154,6 +154,11 @@ bench-storage: prerequisites download-storage ## compare checkpoint transfers wi
 bench-storage-memory: prerequisites download-storage ## peak memory of large transfers, with 21 GB of disk; MEGABYTES=20000 FILES=100000
 	@$(CARGO) bench --locked -p berth-object-store --bench transfer -- memory $(or $(MEGABYTES),20000) $(or $(FILES),100000)
 
+bench-gpu: prerequisites ## stragglers, hangs, weights and the hooks' cost on a real GPU; PARTS="...", RECORD=DIR; PYTHON needs PyTorch
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/gpu/bench.py $(if $(RECORD),--record "$(RECORD)") \
+	    $(or $(PARTS),stragglers hangs weights gang cost loads sharing)
+
 bench-scripts: prerequisites ## a master's memory and disk writes for 10,000 pending scripts with a 40 kB environment; JOBS=N
 	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench_scripts.py $(JOBS)
@@ -210,7 +215,7 @@ packages: prerequisites ## build packages for glibc 2.28 and later into target/p
 lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
 	@# berth.v1 needs its stubs, so tests/api checks its types.
-	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /berth/v1/ sdk/python/berth deploy/image/build deploy/publish.py docs/_site/build.py tests/tiers/suites.py tests/tiers/parallel.py tests/benchmarks
+	@$(LINT)/bin/mypy --strict --no-error-summary --exclude /v1/ sdk/python/berth sdk/hooks/berth_hooks deploy/image/build deploy/publish.py docs/_site/build.py tests/tiers/suites.py tests/tiers/parallel.py tests/benchmarks
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
@@ -246,8 +251,9 @@ $(PAGE): frontends/ui/web/package-lock.json
 	@cd frontends/ui/web && npm ci --silent --ignore-scripts
 	@touch $@
 
-sdk-test: ## tests of the Python package, standard library only
+sdk-test: ## tests of the Python package and the hooks, standard library only
 	@PYTHONPATH=sdk/python $(PYTHON) tests/tiers/parallel.py sdk/python/tests
+	@PYTHONPATH=sdk/hooks:sdk/python:sdk/python/tests $(PYTHON) tests/tiers/parallel.py sdk/hooks/tests
 
 demo-check: prerequisites $(STAMP) ## the demo's training job by itself: kill, resume, compare
 	@PYTHONPATH=sdk/python $(VENV)/bin/python -m unittest discover --start-directory examples/digits --pattern 'test_*.py'
@@ -369,7 +375,7 @@ download-distributions:
 download-frameworks: download-storage
 download-frameworks download-long:
 	@$(NEED); need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
-	@$(call ENVIRONMENTS,apptainer training mpi mpich dask slurm grpc grpc-clients)
+	@$(call ENVIRONMENTS,apptainer training oldest mpi mpich dask slurm grpc grpc-clients)
 
 download-kubernetes:
 	@tests/kubernetes/install .deps/kubernetes

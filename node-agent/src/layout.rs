@@ -22,12 +22,14 @@
 //! D/{tasks,checkpoints}/N.gone/        directories that are being deleted
 //! D/deleted{,.old}                     what was deleted early, for lack of space
 //! D/{shutdown,vacated}                 markers of the shutdown handshake
-//! D/python/, D/slurm/                  the Python package and Slurm commands for tasks
+//! D/python/HASH/, D/slurm/             the Python hooks and Slurm commands for tasks
 //! ```
 
 use std::path::{Path, PathBuf};
 
 use berth_types::{Epoch, JobId, TaskKey};
+
+use crate::launch::python_files::CONTENT_NAME;
 
 /// Longest path of a Unix socket on Linux, without the terminating NUL.
 pub const MAX_SOCKET_PATH: usize = 107;
@@ -91,9 +93,9 @@ impl DataLayout {
         self.root.join("driver-errors.json")
     }
 
-    /// Berth's Python package for tasks that lack it.
+    /// This agent's Python hooks, and the client library for tasks that lack it.
     pub fn python_dir(&self) -> PathBuf {
-        self.root.join("python")
+        self.root.join("python").join(&*CONTENT_NAME)
     }
 
     /// Slurm's commands, for tasks on the node or in an image.

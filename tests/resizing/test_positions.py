@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import multiprocessing
 import os
 import runpy
@@ -35,21 +36,29 @@ def attempt(program: str, directory: str, env: dict[str, str], steps: int | None
         os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), number)
     os.environ.update(env, SAMPLES="80", SAVE_STEPS="9999", ACCELERATE_TORCH_DEVICE="cpu")
     sys.modules["torch"].set_num_threads(1)
-    sys.path[:0] = [str(PROGRAMS), str(ROOT / "sdk/python")]
+    sys.path[:0] = [str(PROGRAMS), str(ROOT / "sdk/hooks")]
     if steps is not None:
         os.environ.update(BERTH_SOCKET=f"{directory}/none", BERTH_TASK_DIR=directory, BERTH_PROGRESS="auto", BERTH_CHECKPOINT_WATCH="out/last.ckpt")
-        from berth import agreement, position, trainers, watch
+        import berth_hooks
+        from berth_hooks.client import agreement
+        from berth_hooks.pytorch.observer import reporter
+        from berth_hooks.trainers import position
 
         answers = iter([False] * (steps - 1))
         agreement.MEET_SECONDS, position.REPLAY_SECONDS = 0, float(env.get("REPLAY", "inf"))
-        trainers._reporter.is_asked, trainers._reporter.saved = lambda: next(answers, True), stop
+        reporter.is_asked, reporter.saved = lambda: next(answers, True), stop
         if "BY_EPOCH" in env:
             lightning.pytorch.loops._TrainingEpochLoop.update_lr_schedulers = lambda _, interval, update_plateau_schedulers: (
                 interval == "epoch" and update_plateau_schedulers and stop()
             )
-        watch.install()
+        berth_hooks.install()
     runpy.run_path(str(PROGRAMS / program), run_name="__main__")
     os._exit(0)
+
+
+def since(package: str, release: tuple[int, int], *variants: str) -> tuple[str, ...]:
+    """docs/reference/checkpoints.md says where older releases resume differently."""
+    return variants if tuple(map(int, importlib.metadata.version(package).split(".")[:2])) >= release else ()
 
 
 class Positions(unittest.TestCase):
@@ -83,11 +92,12 @@ class Positions(unittest.TestCase):
                     self.assertEqual(resumed, calm)
 
     def test_trainer(self):
-        self.check("with_trainer.py", "ACCUMULATE=3 STEPS=4")
+        self.check("with_trainer.py", *since("transformers", (5, 3), "ACCUMULATE=3 STEPS=4"))
 
     def test_lightning(self):
         variants = ("ACCUMULATE=3 STEPS=4", "STREAM=1", "VALIDATE=0.5", "WORKERS=1 PERSISTENT=1 EXACT=1")
-        self.check("with_lightning.py", *variants, "BY_EPOCH=1 STEPS=999", "BY_EPOCH=1 STEPS=999 WORLD_SIZE=2 WORKERS=1")
+        by_epoch = since("lightning", (2, 6), "BY_EPOCH=1 STEPS=999", "BY_EPOCH=1 STEPS=999 WORLD_SIZE=2 WORKERS=1")
+        self.check("with_lightning.py", *variants, *by_epoch)
 
     def test_accelerate(self):
-        self.check("with_accelerate.py", "SEEDABLE=1", "DISPATCH=1", "WORKERS=1 PERSISTENT=1 EXACT=1")
+        self.check("with_accelerate.py", "SEEDABLE=1", "DISPATCH=1", *since("accelerate", (1, 13), "WORKERS=1 PERSISTENT=1 EXACT=1"))

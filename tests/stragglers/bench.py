@@ -122,7 +122,7 @@ def hook_cost() -> Table:
     rows = [["script", "the hooks' time per step", "of a step of 20 ms"]]
     for wrapper in ("DDP", "FSDP"):
         with tempfile.TemporaryDirectory() as scratch:
-            env = {**os.environ, "PYTHONPATH": str(HERE.parents[1] / "sdk/python"), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+            env = {**os.environ, "PYTHONPATH": str(HERE.parents[1] / "sdk/hooks"), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
             microseconds = float(output(sys.executable, PROGRAMS / "hook_cost.py", wrapper, cwd=scratch, env=env, timeout=600))
         rows.append([wrapper, f"{microseconds:.0f} µs", f"{microseconds / 20_000:.2%}"])
     return rows

@@ -88,14 +88,14 @@ class Cluster(harness.Cluster):
         env = {**self.env, "PATH": f"{directory}/bin:{self.env['PATH']}"}
         return Job(self, directory, harness.output("sbatch", "--parsable", stdin=script, cwd=directory, env=env).strip())
 
-    def submit(self, command: str, env: dict[str, Any] | None = None, **keys: Any) -> Job:
-        """`command` begins with the name of a script in `programs`."""
+    def submit(self, command: str, env: dict[str, Any] | None = None, python: str = "python", **keys: Any) -> Job:
+        """`command` begins with the name of a script in `programs`. `python` runs it where no launcher does."""
         directory = self._new_directory()
         variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo", **(env or {})}
         job = {"launcher": "torchrun", "command": f"{PROGRAMS}/{command}", "work_dir": str(directory), "grace": "3s", **keys}
         job["env"] = {name: str(value) for name, value in variables.items()}
         if job["launcher"] in (None, "lightning"):
-            job["command"] = f"python {job['command']}"
+            job["command"] = f"{python} {job['command']}"
         text = json.dumps({key: value for key, value in job.items() if value is not None})
         return Job(self, directory, self.berth("submit", "--parsable", "-", stdin=text).strip())
 

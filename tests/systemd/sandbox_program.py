@@ -35,7 +35,7 @@ def describe(name: str) -> None:
 def work() -> None:
     """Uses the task socket as `berth.Gang` does."""
     task_dir = Path(os.environ["BERTH_TASK_DIR"])
-    sys.path.append(str(task_dir.parents[3] / "python"))
+    sys.path.append(str(next(task_dir.parents[3].glob("python/*/python"))))
     from berth import imports
 
     agent = socket.socket(socket.AF_UNIX)

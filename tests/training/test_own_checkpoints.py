@@ -12,7 +12,7 @@ from node import DEADLINE, ENV
 
 SAVE_AND_FAIL = """
 import os, pathlib
-from berth_agent_hooks.auto_requeue import newest_own, reserve
+from berth_hooks.auto_requeue import newest_own, reserve
 job, own = os.environ["BERTH_JOB_ID"], newest_own(".")
 open("found", "a").write(f"{job} from {own and open(own).read()}\\n")
 pathlib.Path(reserve("./hpc_ckpt_1.ckpt")).write_text(job)

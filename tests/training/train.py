@@ -82,6 +82,7 @@ def training_arguments(**options: object) -> Any:
         mock.patch.object(PartialState, "_prepare_backend", prepare_with_cuda),
         mock.patch("torch.distributed.init_process_group", lambda **_: init("gloo")),
         mock.patch("torch.cuda.device_count", return_value=2),
+        mock.patch("torch.cuda.is_available", return_value=False),
         mock.patch.dict(os.environ, ACCELERATE_TORCH_DEVICE="cpu"),
     ):
         return TrainingArguments(f"{sys.argv[1]}.out", save_strategy="no", report_to=[], **options)

@@ -234,6 +234,7 @@ impl AgentCore {
             AgentInput::Metrics(key, report) => self.on_metrics(key, &report),
             AgentInput::Progress { key, progress } => self.on_progress(now_ms, key, progress),
             AgentInput::Rank(key, update) => self.on_rank_update(now_ms, key, *update),
+            AgentInput::HookDisabled(key, text) => self.on_hook_disabled(key, text),
             AgentInput::ProcessesSampled(key, all) => self.on_processes_sampled(now_ms, key, &all),
             CheckpointReported { key, checkpoint } => self.on_checkpoint(key, checkpoint, effects),
             AgentInput::CheckpointVerified {

@@ -77,6 +77,8 @@ pub enum AgentInput {
     },
     /// A task's process reported as a rank of a training.
     Rank(TaskKey, Box<RankUpdate>),
+    /// A task's process has left a Python hook off. The text says which, and why.
+    HookDisabled(TaskKey, String),
     /// Answer to [`AgentEffect::SampleProcesses`](crate::AgentEffect::SampleProcesses).
     ProcessesSampled(TaskKey, Vec<ProcessCounters>),
     /// A task reported that it has saved a checkpoint, or its shard of one.

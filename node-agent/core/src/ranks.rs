@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::{
-    MAX_RANKS_PER_TASK, MAX_STEP_SAMPLES, RankReport, RankStatus, TaskActivity, TaskKey,
+    MAX_DISABLED_HOOKS, MAX_RANKS_PER_TASK, MAX_STEP_SAMPLES, RankReport, RankStatus, TaskActivity,
+    TaskKey,
 };
 
 use crate::core::AgentCore;
@@ -66,6 +67,9 @@ pub(crate) struct TaskRanks {
     processes: BTreeMap<u32, RankRecord>,
     /// The task's processes at the last probe, and its time. A step discards them, since they would show its work.
     last_sample: Option<(u64, BTreeMap<u32, ProcessCounters>)>,
+    /// Kept apart from `processes`, since a process that is no rank may name them.
+    disabled_hooks: BTreeSet<String>,
+    has_unreported_hooks: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -136,7 +140,11 @@ impl TaskRanks {
             record.is_unreported = false;
             report
         };
-        unreported.map(take).collect()
+        let hooks = std::mem::take(&mut self.has_unreported_hooks).then(|| RankReport {
+            disabled_hooks: self.disabled_hooks.iter().cloned().collect(),
+            ..RankReport::default()
+        });
+        unreported.map(take).chain(hooks).collect()
     }
 
     fn judge(&mut self, now_ms: u64, sample: &[ProcessCounters]) -> TaskActivity {
@@ -192,12 +200,22 @@ impl AgentCore {
         }
     }
 
+    pub(crate) fn on_hook_disabled(&mut self, key: TaskKey, text: String) {
+        if let Some(task) = self.tasks.get_mut(&key)
+            && task.ranks.disabled_hooks.len() < MAX_DISABLED_HOOKS
+        {
+            task.ranks.has_unreported_hooks |= task.ranks.disabled_hooks.insert(text);
+        }
+    }
+
     /// A new leader learns of all ranks, also of those that have nothing new to say.
     pub(crate) fn on_leader_knows_ranks(&mut self, session: u64) {
         if self.ranks_session.replace(session) != Some(session) {
-            let tasks = self.tasks.values_mut();
-            for record in tasks.flat_map(|task| task.ranks.processes.values_mut()) {
-                record.is_unreported = true;
+            for ranks in self.tasks.values_mut().map(|task| &mut task.ranks) {
+                ranks.has_unreported_hooks = !ranks.disabled_hooks.is_empty();
+                for record in ranks.processes.values_mut() {
+                    record.is_unreported = true;
+                }
             }
         }
     }

@@ -2,7 +2,7 @@
 //! The keeper starts a standby like a task without GPUs, so it has the job's account and a cgroup.
 //!
 //! A later task's program asks the standby to fork, and the fork takes that program's place
-//! (`sdk/python/watch/berth_standby.py`).
+//! (`sdk/hooks/berth_standby.py`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

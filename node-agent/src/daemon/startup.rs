@@ -23,7 +23,7 @@ use crate::keeper::client::{KeeperClient, KeeperClientError};
 use crate::keeper::confinement::is_service;
 use crate::launch::accounts::AccountResolver;
 use crate::launch::prepare::TaskPreparer;
-use crate::launch::{python, slurm};
+use crate::launch::{python_files, slurm};
 use crate::layout::DataLayout;
 use crate::link::config_reload;
 use crate::link::dialler::LeaderDialler;
@@ -165,7 +165,7 @@ fn build_preparer(
     ))?;
     copies.report_inventory();
 
-    if let Err(error) = python::unpack(&layout.python_dir()) {
+    if let Err(error) = python_files::unpack(&layout.python_dir()) {
         tracing::warn!(%error, "tasks get no Python package, and report less");
     }
     let cli_path = link_cli(&layout, program);

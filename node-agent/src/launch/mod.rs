@@ -21,6 +21,7 @@ pub(crate) mod plan;
 pub(crate) mod prepare;
 pub(crate) mod program;
 pub(crate) mod python;
+pub(crate) mod python_files;
 mod results_origin;
 mod setup;
 pub(crate) mod shebang;

@@ -9,8 +9,12 @@ use crate::exec_setup::ExecSetup;
 use crate::launch::container::{ContainerRuntime, ContainerSpec, RuntimeKind};
 use crate::task::test_key;
 
-const SUPERVISOR: &str = "python3 -I -S /d/python/watch/berth_supervisor.py";
+const SUPERVISOR: &str = "python3 -I -S /d/python/HASH/hooks/berth_supervisor.py";
 const NO_PYTHON: &str = "checkpoint.watch needs python3 on n1, or in the image if there is one";
+
+fn with_hash(path: &str) -> String {
+    path.replace("HASH", &crate::launch::python_files::CONTENT_NAME)
+}
 
 struct PlanInputs {
     launch: LaunchTask,
@@ -193,27 +197,27 @@ fn variables_follow_from_job_account_and_node() {
         (&[image], "PATH", Some("/d/slurm/image:{image}:/.berth")),
         (&[image], "LANG", None),
         (&[], "PYTHONUNBUFFERED", Some("1")),
-        (&[watch], "BERTH_PYTHON_HOOKS", Some("/d/python/watch")),
+        (&[watch], "BERTH_PYTHON_HOOKS", Some("/d/python/HASH/hooks")),
         (&[gang], "PYTHONPATH", None),
         (
             &[gang, default_hooks],
             "PYTHONPATH",
-            Some("/d/python/watch"),
+            Some("/d/python/HASH/hooks"),
         ),
         (&[gang, default_hooks, env_file], "PYTHONPATH", None),
-        (&[single], "PYTHONPATH", Some("/d/python/watch")),
+        (&[single], "PYTHONPATH", Some("/d/python/HASH/hooks")),
         (&[single], "LOCAL_RANK", Some("0")),
         (&[single, image], "BERTH_SINGLE_WORKER", Some("1")),
         (&[gang, allocation], "BERTH_SINGLE_WORKER", Some("1")),
         (&[single, opted_out], "PYTHONPATH", None),
         (&[single, env_file], "PYTHONPATH", None),
-        (&[watch], "PYTHONPATH", Some("/d/python/watch")),
+        (&[watch], "PYTHONPATH", Some("/d/python/HASH/hooks")),
         (&[watch], "BERTH_PROGRESS", Some("auto")),
         // Steps on an allocation's waiting workers restore and write checkpoints too.
         (
             &[watch, allocation, rank_1],
             "PYTHONPATH",
-            Some("/d/python/watch"),
+            Some("/d/python/HASH/hooks"),
         ),
         (
             &[watch, allocation, rank_1],
@@ -224,14 +228,16 @@ fn variables_follow_from_job_account_and_node() {
     for (row, (changes, name, value)) in rows.iter().enumerate() {
         let plan = plan(changes).unwrap();
         let env = plan.image_env.unwrap_or(plan.env);
-        assert_eq!(env.get(*name).map(String::as_str), *value, "{row}: {name}");
+        let expected = value.map(with_hash);
+        assert_eq!(env.get(*name), expected.as_ref(), "{row}: {name}");
     }
 }
 
 #[test]
 fn spawn_request_names_program_or_its_wrapper() {
-    let watched = format!("{SUPERVISOR} --watch=-out/it's-* --");
-    let marked = format!("{SUPERVISOR} --watch=-out/it's-* --complete=done --");
+    let supervisor = with_hash(SUPERVISOR);
+    let watched = format!("{supervisor} --watch=-out/it's-* --");
+    let marked = format!("{supervisor} --watch=-out/it's-* --complete=done --");
     let host = |socket| {
         format!(
             "berth-agent step --socket {socket} --idle 60s --terminal 33 99 --program /bin/found --"
@@ -298,8 +304,11 @@ fn supervisor_runs_inside_image() {
     let command = plan(&[watch, image, terminal]).unwrap().command;
     assert_eq!(command[0], "/bin/podman");
     assert!(command.contains(&"--tty".to_owned()));
-    let inside = format!("/d/python/watch {NO_PYTHON} {SUPERVISOR} --watch=");
-    assert!(command.join(" ").contains(&inside), "{command:?}");
+    let inside = format!("/d/python/HASH/hooks {NO_PYTHON} {SUPERVISOR} --watch=");
+    assert!(
+        command.join(" ").contains(&with_hash(&inside)),
+        "{command:?}"
+    );
 }
 
 #[test]

@@ -1,101 +1,15 @@
-//! Provides Berth's Python package to tasks that have not installed it, so that training jobs report progress without
-//! code changes. Its hooks are loaded through `PYTHONPATH`. Also builds the commands for its checkpoint supervisor and
-//! for standbys, the preloaded interpreters that make a job start faster.
+//! Gives a task's Python programs Berth's hooks, through `PYTHONPATH`. Also builds the commands for the checkpoint
+//! supervisor and for standbys, the preloaded interpreters that make a job start faster.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
 use berth_proto::env_vars::PROGRESS;
 use berth_types::{CheckpointWatch, GpuBinding, shell_words};
 
-macro_rules! files {
-    ($($name:literal),* $(,)?) => {
-        &[$(($name, include_str!(concat!("../../../sdk/python/", $name)))),*]
-    };
-}
-
-const FILES: &[(&str, &str)] = files![
-    "berth/__init__.py",
-    "berth/after.py",
-    "berth/agreement.py",
-    "berth/auto_requeue.py",
-    "berth/journal.py",
-    "berth/old_python.py",
-    "berth/ownership.py",
-    "berth/resume_filter.py",
-    "berth/single_worker.py",
-    "berth/write_hooks.py",
-    "berth/channel.py",
-    "berth/checkpoint.py",
-    "berth/client.py",
-    "berth/compression.py",
-    "berth/elastic.py",
-    "berth/env_process.py",
-    "berth/formats.py",
-    "berth/gather.py",
-    "berth/activity.py",
-    "berth/aside.py",
-    "berth/history.py",
-    "berth/listings.py",
-    "berth/names.py",
-    "berth/pairing.py",
-    "berth/parts.py",
-    "berth/recovery.py",
-    "berth/restore.py",
-    "berth/saves.py",
-    "berth/scan.py",
-    "berth/writes.py",
-    "berth/peers.py",
-    "berth/shards.py",
-    "berth/group.py",
-    "berth/gym.py",
-    "berth/imports.py",
-    "berth/membership.py",
-    "berth/sampling.py",
-    "berth/vote.py",
-    "berth/replicas.py",
-    "berth/launching.py",
-    "berth/pace.py",
-    "berth/loader_speed.py",
-    "berth/rank_monitor.py",
-    "berth/stacks.py",
-    "berth/step_timer.py",
-    "berth/timeline.py",
-    "berth/torch_hooks.py",
-    "berth/pattern.py",
-    "berth/position.py",
-    "berth/preamble.py",
-    "berth/position_accelerate.py",
-    "berth/position_lightning.py",
-    "berth/registrar.py",
-    "berth/relay.py",
-    "berth/calling.py",
-    "berth/command.py",
-    "berth/executor.py",
-    "berth/figures.py",
-    "berth/job.py",
-    "berth/packing.py",
-    "berth/results.py",
-    "berth/reporter.py",
-    "berth/resume.py",
-    "berth/snapshot.py",
-    "berth/supervisor.py",
-    "berth/task.py",
-    "berth/trainers.py",
-    "berth/watch.py",
-    "watch/berth_become.py",
-    "watch/berth_hooks.py",
-    "watch/berth_preload.py",
-    "watch/berth_program.py",
-    "watch/berth_proxy.py",
-    "watch/berth_standby.py",
-    "watch/berth_supervisor.py",
-    "watch/sitecustomize.py",
-];
 /// Python runs the `sitecustomize` that it finds here.
-const HOOKS_DIR: &str = "watch";
+const HOOKS_DIR: &str = "hooks";
 /// Gives the hooks the path of the job's standby socket.
 pub(super) const STANDBY_VARIABLE: &str = "BERTH_STANDBY";
 /// Names the directory that must stay first on `PYTHONPATH`.
@@ -118,24 +32,6 @@ const BEFORE_ASSIGNMENTS: [&str; 12] = [
     "do",
     "{",
 ];
-
-/// Writes the files that are not there yet, or are of another version.
-pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
-    for (name, text) in FILES {
-        let file = directory.join(name);
-        if std::fs::read_to_string(&file).is_ok_and(|existing| existing == *text) {
-            continue;
-        }
-        if let Some(parent) = file.parent() {
-            std::fs::create_dir_all(parent)?;
-        }
-        // Replace atomically, since tasks may be reading the file.
-        let temp = file.with_extension("new");
-        std::fs::write(&temp, text)?;
-        std::fs::rename(&temp, &file)?;
-    }
-    Ok(())
-}
 
 /// Tells the hooks what kind of task this is. Those that change what a framework does skip batch jobs, which behave as
 /// under Slurm.
@@ -276,6 +172,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::launch::python_files::unpack;
 
     #[test]
     fn command_that_sets_pythonpath_keeps_hooks() {
@@ -317,16 +214,6 @@ mod tests {
     }
 
     #[test]
-    fn every_package_file_is_embedded() {
-        let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/berth");
-        for file in std::fs::read_dir(package).unwrap().flatten() {
-            let name = format!("berth/{}", file.file_name().display());
-            let embedded = FILES.iter().any(|(embedded, _)| *embedded == name);
-            assert!(embedded || !name.ends_with(".py"), "{name}");
-        }
-    }
-
-    #[test]
     fn hooks_load_and_chain_to_user_sitecustomize() {
         let dir = tempfile::tempdir().unwrap();
         let bundled = dir.path().join("ours");
@@ -344,18 +231,14 @@ mod tests {
         .map(|(name, value)| (name.into(), value.into()))
         .into();
         enable_hooks(&bundled, &mut env);
-        let script = "import berth, sys; print(len([f for f in sys.meta_path if type(f).__name__ == 'After']))";
+        let script = "import berth, berth_hooks.hook as h; print(berth.__name__, len(h.HOOKS) > 9)";
         let run = Command::new("python3")
             .args(["-c", script])
             .envs(&env)
             .output()
             .unwrap();
         let stderr = String::from_utf8_lossy(&run.stderr);
-        // `berth/watch.py` installs eleven import hooks: ten for progress, and one for gradient compression.
-        assert_eq!(
-            String::from_utf8_lossy(&run.stdout),
-            "own\n11\n",
-            "{stderr}"
-        );
+        let stdout = String::from_utf8_lossy(&run.stdout);
+        assert_eq!((&*stdout, &*stderr), ("own\nberth True\n", ""));
     }
 }

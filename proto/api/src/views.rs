@@ -91,6 +91,9 @@ pub struct JobMetricsView {
     /// Why the ranks of a running training job cannot be compared; empty if they can.
     #[serde(default)]
     pub unobserved_reason: String,
+    /// The Python hooks that are off in the current attempt, each with its reason.
+    #[serde(default)]
+    pub disabled_hooks: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

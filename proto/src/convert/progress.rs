@@ -96,7 +96,7 @@ convert! {
 
 convert! {
     RankReport: From<v1::RankReport> {
-        rank, world_size, gpu_uuid, stage, step, samples, is_active, failure,
+        rank, world_size, gpu_uuid, stage, step, samples, is_active, failure, disabled_hooks,
     }
 }
 

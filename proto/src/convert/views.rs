@@ -128,6 +128,7 @@ from_payload!(v1::JobCurves, |job: Box<JobMetricsView>| {
         ranks: job.ranks.into_iter().map(Into::into).collect(),
         minutes: minutes.collect(),
         unobserved_reason: job.unobserved_reason,
+        disabled_hooks: job.disabled_hooks,
     }
 });
 

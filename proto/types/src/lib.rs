@@ -162,8 +162,8 @@ pub use queue::{
     QueueView,
 };
 pub use ranks::{
-    MAX_RANKS_PER_TASK, MAX_STEP_SAMPLES, PROGRESS_VARIABLE, RankPhase, RankReport, RankStatus,
-    StepSample, TaskActivity,
+    MAX_DISABLED_HOOKS, MAX_RANKS_PER_TASK, MAX_STEP_SAMPLES, PROGRESS_VARIABLE, RankPhase,
+    RankReport, RankStatus, StepSample, TaskActivity,
 };
 pub use request_id::RequestId;
 pub use requested::{OriginalRequest, RequestedGroup};

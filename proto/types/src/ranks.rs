@@ -10,6 +10,8 @@ pub const PROGRESS_VARIABLE: &str = "BERTH_PROGRESS";
 pub const MAX_STEP_SAMPLES: usize = 32;
 /// The most processes of one task whose reports are kept.
 pub const MAX_RANKS_PER_TASK: usize = 1024;
+/// The most [`RankReport::disabled_hooks`] that are kept of a task, and of an attempt.
+pub const MAX_DISABLED_HOOKS: usize = 16;
 
 /// One process's identity, and what it has done since its previous report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +30,9 @@ pub struct RankReport {
     pub is_active: bool,
     /// Why the process no longer times its steps; empty if it does.
     pub failure: String,
+    /// The Python hooks that are off in the task, each with its reason. Only a report without a `world_size` has them.
+    #[serde(default)]
+    pub disabled_hooks: Vec<String>,
 }
 
 /// The parts of one step on one rank. The first four add up to its duration.

@@ -144,6 +144,7 @@ impl ResponseRedactor {
                 job.series.series.clear();
                 job.ranks.clear();
                 job.unobserved_reason.clear();
+                job.disabled_hooks.clear();
             }
             // Measured speeds are listed by workload family, whose name may come from a job's private labels.
             ApiResponse::Policy(policy) => policy.placement.speeds.retain(|row| row.user == *name),

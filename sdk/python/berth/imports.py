@@ -1,6 +1,6 @@
 """The imports that a program begins with, told to Berth at its first step so that a standby can make them for the next attempt.
 
-`watch/berth_standby.py` reads the recipe. Only installed libraries are named in it: the job's own code is always loaded anew.
+`berth_standby.py` of the hooks reads the recipe. Only installed libraries are named in it: the job's own code is always loaded anew.
 """
 
 from __future__ import annotations

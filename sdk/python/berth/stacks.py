@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
-import signal
 import sys
 import threading
 import traceback
-
-#: Return the recorded collectives of NCCL, and those of other backends.
-RECORDERS = ("_dump_nccl_trace", "_dump_fr_trace")
 
 
 def show(rank: int) -> None:
@@ -22,41 +19,42 @@ def show(rank: int) -> None:
             parts.append(f"thread {names.get(ident, ident)}:\n")
             parts.extend(traceback.format_stack(frame))
     _say("".join(parts))
-    if "torch.distributed" in sys.modules:
+    if "torch.distributed.distributed_c10d" in sys.modules:
         # The recorder's lock may be held by what hangs.
         threading.Thread(target=_save_flight_record, args=(rank,), name="berth-recorder", daemon=True).start()
 
 
-def show_when_signalled() -> None:
-    """The agent sends SIGURG to a rank that has stopped answering. `faulthandler` needs no interpreter lock."""
-    import faulthandler
-
-    with contextlib.suppress(OSError, ValueError, RuntimeError):
-        if signal.getsignal(signal.SIGURG) == signal.SIG_DFL:
-            faulthandler.register(signal.SIGURG, file=2, all_threads=True)
+def _flight_records() -> list[bytes]:
+    """One for each backend in use, those of GPUs first."""
+    native, groups = sys.modules["torch"]._C._distributed_c10d, sys.modules["torch.distributed.distributed_c10d"]._world.pg_names
+    dumps = [native._dump_nccl_trace] if hasattr(native, "_dump_nccl_trace") else []
+    # From PyTorch 2.15 on, backends have recorders of their own, and without a name this reads Gloo's.
+    if "backend:" in (getattr(getattr(native, "_dump_fr_trace", None), "__doc__", None) or ""):
+        names = {group._get_backend(device).name() for group in list(groups) for device in group._device_types}
+        dumps += [functools.partial(native._dump_fr_trace, backend=name) for name in sorted(names - {"gloo"})]
+    dumps += [native._dump_fr_trace] if hasattr(native, "_dump_fr_trace") else []
+    return [dump() for dump in dumps]
 
 
 def _save_flight_record(rank: int) -> None:
     import pickle
 
-    with contextlib.suppress(Exception):
-        native = sys.modules["torch"]._C._distributed_c10d
-        for dump in (getattr(native, name) for name in RECORDERS if hasattr(native, name)):
-            record = dump()
-            entries = pickle.loads(record).get("entries")
-            if not entries:
-                continue
-            default = os.path.join(os.environ["BERTH_TASK_DIR"], "flight_recorder", "rank_")
-            path = f"{os.environ.get('TORCH_FR_DUMP_TEMP_FILE', default)}{rank}"
-            os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-            with open(path, "wb") as file:
-                file.write(record)
-            last = entries[-1]
-            _say(
-                f"berth: the last collective of rank {rank} is number {last['collective_seq_id']}, {last['profiling_name']}"
-                f" of {last['input_sizes']}; its flight recorder is in {path}\n"
-            )
+    try:
+        records = [(record, entries[-1]) for record in _flight_records() if (entries := pickle.loads(record).get("entries"))]
+        if not records:
             return
+        record, last = records[0][0], max((last for _, last in records), key=lambda entry: entry["time_created_ns"])
+        default = os.path.join(os.environ["BERTH_TASK_DIR"], "flight_recorder", "rank_")
+        path = f"{os.environ.get('TORCH_FR_DUMP_TEMP_FILE', default)}{rank}"
+        os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
+        with open(path, "wb") as file:
+            file.write(record)
+        _say(
+            f"berth: the last collective of rank {rank} is number {last['collective_seq_id']}, {last['profiling_name']}"
+            f" of {last['input_sizes']}; its flight recorder is in {path}\n"
+        )
+    except Exception as error:  # noqa: BLE001 - whatever it is, the stacks are written
+        _say(f"berth: the flight recorder of rank {rank} is not saved: {error!r}\n")
 
 
 def _say(text: str) -> None:

@@ -76,8 +76,13 @@ class Timeline(Generic[Note]):
             return []
         if marks is not None and len(self._pending) < MAX_PENDING_STEPS:
             self._pending.append((note, marks))
-        self.stream = training_stream(self.device) or self.stream
-        self._marks = [(self.part, self._record())]
+        before, self.stream = self.stream, training_stream(self.device) or self.stream
+        is_same = self.stream == before
+        if not is_same:
+            # An event belongs to the GPU of its first stream.
+            self._pending.clear()
+            self._spare_events.clear()
+        self._marks = [marks[-1] if marks and is_same else (self.part, self._record())]
         done = []
         while self._pending and self._pending[0][1][-1][1].query():
             done.append(self._read(*self._pending.popleft()))
@@ -89,11 +94,7 @@ class Timeline(Generic[Note]):
         return next((part for marks in steps for part, event in marks[1:] if not event.query()), None)
 
     def _record(self) -> Any:
-        # An event belongs to the GPU of its first stream.
-        if self._spare_events and self._spare_events[-1].device == self.stream.device:
-            event = self._spare_events.pop()
-        else:
-            event = sys.modules["torch"].cuda.Event(enable_timing=True)
+        event = self._spare_events.pop() if self._spare_events else sys.modules["torch"].cuda.Event(enable_timing=True)
         event.record(self.stream)
         return event
 
@@ -101,6 +102,7 @@ class Timeline(Generic[Note]):
         spent = [0.0] * self._parts
         for (_, begin), (part, end) in zip(marks, marks[1:]):
             spent[part] += begin.elapsed_time(end) / 1000
-        self._spare_events += [event for _, event in marks]
+        # The last one begins the next step.
+        self._spare_events += [event for _, event in marks[:-1]]
         del self._spare_events[:-MAX_MARKS]
         return note, spent

@@ -66,7 +66,7 @@ def data_parallel() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     is_input_bound = kind == "input-bound"
     workers = (1, 4)[int(sys.argv[2]) % 2] if is_input_bound else 0
-    loader = DataLoader(Sequences(2 * STEP_SECONDS if is_input_bound else 0), BATCH, num_workers=workers)
+    loader = DataLoader(Sequences(2 * STEP_SECONDS if is_input_bound else 0), BATCH, num_workers=workers, multiprocessing_context="fork" if workers else None)
     loss_of = torch.compile(lambda outputs, power: outputs.abs().pow(power).mean(), backend="aot_eager", dynamic=False) if kind == "compiling" else None
     time.sleep(rank if is_input_bound else 0)
     for step, batch in zip(range(1, STEPS + 1), loader):

@@ -93,6 +93,7 @@ export interface Curves {
   gpu_use: Curve | null;
   ranks: RankTimes[];
   unobserved_reason: string | null;
+  disabled_hooks: string[];
   minutes: { at: string; requests: number; missed: number; ready: number; forecast: number | null }[];
 }
 

@@ -325,7 +325,7 @@ test("teams show their tree, limits and budgets, and their usage in a period", a
 test("a chart with one point has an axis of minutes, or of whole steps", async (t) => {
   const point = { steps: [5], values: [50] };
   await replaceIn(t, `jobs/${ids.gang}`, () => ({
-    curves: { figures: { loss: point }, gpu_use: point, ranks: [], minutes: [] },
+    curves: { figures: { loss: point }, gpu_use: point, ranks: [], disabled_hooks: [], minutes: [] },
   }));
   await open("services");
   // Axes are drawn on a canvas, where only the labels of the x axis are centred.

@@ -12,7 +12,7 @@ use berth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::rank_message::RankMessage;
+use super::rank_message::{RankMessage, one_line};
 
 /// Prefix of an unparseable line that is inspected to guess its message type.
 pub(super) const HEAD_BYTES: usize = 4096;
@@ -79,6 +79,9 @@ pub(super) enum FromTask {
         rank: Option<u32>,
     },
     Rank(RankMessage),
+    HookDisabled {
+        text: String,
+    },
     Checkpoint {
         step: u64,
         path: String,
@@ -248,9 +251,9 @@ pub(super) fn to_core_input(key: TaskKey, rank: u32, message: FromTask) -> Optio
                 pause_ms,
             },
         )),
-        FromTask::Imports { python, recipe } => (python.len() + recipe.len() <= MAX_RECIPE_BYTES)
-            .then(|| AgentInput::Imports(key, PythonImports { python, recipe }.into())),
+        FromTask::Imports { python, recipe } => imports_input(key, python, recipe),
         FromTask::Rank(message) => Some(AgentInput::Rank(key, Box::new(message.into()))),
+        FromTask::HookDisabled { text } => Some(AgentInput::HookDisabled(key, one_line(&text))),
         FromTask::NotResumed => Some(AgentInput::NotResumed { key }),
         FromTask::Progress {
             step,
@@ -299,6 +302,11 @@ pub(super) fn to_core_input(key: TaskKey, rank: u32, message: FromTask) -> Optio
             Some(AgentInput::CheckpointReported { key, checkpoint })
         }
     }
+}
+
+fn imports_input(key: TaskKey, python: String, recipe: String) -> Option<AgentInput> {
+    (python.len() + recipe.len() <= MAX_RECIPE_BYTES)
+        .then(|| AgentInput::Imports(key, PythonImports { python, recipe }.into()))
 }
 
 fn metric_report(rank: u32, points: BTreeMap<String, Vec<(u64, Option<f64>)>>) -> MetricReport {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 /// Limits on the texts that go to the leader, in characters.
 const MAX_NAME_CHARS: usize = 48;
-const MAX_FAILURE_CHARS: usize = 200;
+const MAX_REASON_CHARS: usize = 300;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -35,7 +35,6 @@ impl From<RankMessage> for RankUpdate {
             "exiting" => RankPhase::Exiting,
             _ => RankPhase::Running,
         };
-        let failure = message.failure.chars().filter(|char| !char.is_control());
         let report = RankReport {
             rank: message.rank,
             world_size: message.world_size,
@@ -44,7 +43,8 @@ impl From<RankMessage> for RankUpdate {
             step: message.step,
             samples: message.samples.into_iter().map(sample).collect(),
             is_active: message.active,
-            failure: failure.take(MAX_FAILURE_CHARS).collect(),
+            failure: one_line(&message.failure),
+            disabled_hooks: Vec::new(),
         };
         let status = RankStatus {
             rank: message.rank,
@@ -82,6 +82,11 @@ fn sample(fields: [u64; 8]) -> StepSample {
         loader_us,
         work,
     }
+}
+
+pub(super) fn one_line(reason: &str) -> String {
+    let visible = reason.chars().filter(|char| !char.is_control());
+    visible.take(MAX_REASON_CHARS).collect()
 }
 
 /// Keeps what may be part of a name, since events quote it.

@@ -277,12 +277,13 @@ impl<'r> Leader<'r> {
     }
 
     fn on_ranks(&mut self, id: u64, key: TaskKey, reports: &[RankReport]) {
-        if let Some(job) = self.training_job(id, key)
-            && steps_in_lockstep(job, key.rank)
-        {
-            self.agents
-                .step_rates
-                .on_ranks(self.now_ms, job, key, reports);
+        let Some(job) = self.training_job(id, key) else {
+            return;
+        };
+        let step_rates = &mut self.agents.step_rates;
+        step_rates.disabled_hooks.on_reports(job, reports);
+        if steps_in_lockstep(job, key.rank) {
+            step_rates.on_ranks(self.now_ms, job, key, reports);
         }
     }
 

@@ -5,6 +5,7 @@
 //! Only batch splits are replicated. A new leader reads the step time from the job's record, and relearns the rest.
 
 mod batch_splits;
+mod disabled_hooks;
 mod event_text;
 mod hangs;
 mod low_power;
@@ -28,6 +29,7 @@ use crate::stragglers::{NodeBlame, SlowdownChange, SlowdownThresholds, Straggler
 use batch_splits::BatchSplitProgress;
 use berth_state::command::{Command, StragglerDelay, StragglerEvent};
 use berth_state::{Job, JobKind, State};
+use disabled_hooks::DisabledHooks;
 use hangs::HangWatch;
 use low_power::AttemptPower;
 use mitigation::PendingSplit;
@@ -54,6 +56,7 @@ pub(super) struct StepRateTracker {
     slow_nodes: BTreeSet<NodeId>,
     mitigations: BTreeMap<JobId, MitigationHistory>,
     power: BTreeMap<JobId, AttemptPower>,
+    pub(super) disabled_hooks: DisabledHooks,
 }
 
 /// Straggler and hang detection for one attempt.
@@ -154,7 +157,7 @@ impl StepRateTracker {
             if report.is_active {
                 monitor.hangs.detector.on_sign_of_life(now_ms);
             }
-            // A process without hooks only announces a pause before its first step.
+            // A process without hooks only announces a pause before its first step, or names hooks that are off.
             if report.world_size == 0 {
                 continue;
             }
@@ -186,6 +189,7 @@ impl StepRateTracker {
         }
         if job.is_none_or(|job| job.attempt.is_none()) {
             self.power.remove(&id);
+            self.disabled_hooks.forget(id);
         }
         match job {
             Some(job) => self.watch_if_timed(now_ms, job),

@@ -85,6 +85,7 @@ impl Leader<'_> {
             ranks: self.rank_step_rates(job),
             minutes,
             unobserved_reason: self.unobserved_reason(job),
+            disabled_hooks: self.disabled_hooks(job),
         }))
     }
 }

@@ -1,6 +1,7 @@
 """Data, a model and a record, for trainings that must come out the same however they are interrupted. Variables vary them."""
 
 import hashlib
+import multiprocessing
 import os
 import random
 import time
@@ -14,6 +15,8 @@ EPOCHS = 3
 SAVE_STEPS = int(os.environ.get("SAVE_STEPS", "50"))
 ACCUMULATE = int(os.environ.get("ACCUMULATE", "1"))
 LOADER = {"num_workers": int(os.environ.get("WORKERS", "0")), "persistent_workers": "PERSISTENT" in os.environ}
+# The scripts have no main guard, which the default of Python 3.14 needs.
+multiprocessing.set_start_method("fork", force=True)
 
 
 class Samples(torch.utils.data.Dataset):

@@ -2,7 +2,7 @@
 
 import glob
 
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainingArguments, __version__
 
 # isort: split
 from recording import ACCUMULATE, BATCH, EPOCHS, LOADER, SAVE_STEPS, Model, Samples, record, record_weights, seed
@@ -10,7 +10,9 @@ from recording import ACCUMULATE, BATCH, EPOCHS, LOADER, SAVE_STEPS, Model, Samp
 
 class Record(TrainerCallback):
     def on_log(self, _args, state, _control, logs, **_rest) -> None:
-        record("step", state.global_step, logs.get("loss"), logs.get("learning_rate"), logs.get("train_loss"))
+        # Before 5.3, the sum of the losses is out of the hooks' reach.
+        losses = logs if tuple(map(int, __version__.split(".")[:2])) >= (5, 3) else {}
+        record("step", state.global_step, losses.get("loss"), logs.get("learning_rate"), losses.get("train_loss"))
 
 
 seed()

@@ -5,6 +5,7 @@ mod detection;
 mod evicted_saves;
 mod grpc;
 mod gymnasium;
+mod hooks;
 mod launchers;
 mod object_store;
 mod resizing;

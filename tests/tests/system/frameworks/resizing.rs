@@ -25,6 +25,11 @@ fn overflows_and_lost_peers_cost_no_work() {
     run_suite("training", "test_mishaps");
 }
 
+#[test]
+fn frameworks_resume_at_their_next_sample() {
+    run_suite("training", "test_positions");
+}
+
 mod long {
     use super::*;
 
@@ -44,7 +49,7 @@ mod long {
     }
 
     #[test]
-    fn frameworks_resume_at_their_next_sample() {
-        run_suite("torch", "test_positions");
+    fn oldest_frameworks_resume_at_their_next_sample() {
+        run_suite("oldest", "test_positions");
     }
 }

@@ -63,6 +63,7 @@ pub fn to_json(job: &JobCurves) -> Value {
         "gpu_use": job.gpu_use.as_ref().map(series_json),
         "ranks": ranks::to_json(job),
         "unobserved_reason": ranks::unobserved_reason(job),
+        "disabled_hooks": job.disabled_hooks,
         "minutes": Vec::from_iter(minutes),
     })
 }

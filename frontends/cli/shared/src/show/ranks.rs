@@ -47,6 +47,9 @@ pub fn unobserved_reason(job: &JobCurves) -> Option<&str> {
 /// A section for the end of `berth job`; empty if there is nothing to say.
 pub fn text(printer: &OutputPrinter, job: &JobCurves) -> String {
     let mut text = String::new();
+    for hook in &job.disabled_hooks {
+        text += &format!("\nA Python hook is off: {}\n", printable(hook));
+    }
     if let Some(reason) = unobserved_reason(job) {
         text += &format!(
             "\nBerth cannot find stragglers in this job: {}\n",

@@ -320,6 +320,7 @@ async fn with_ranks(
     output.text += &ranks::text(&context.printer, &series);
     output.json["ranks"] = ranks::to_json(&series);
     output.json["unobserved_reason"] = ranks::unobserved_reason(&series).into();
+    output.json["disabled_hooks"] = series.disabled_hooks.into();
     output
 }
 

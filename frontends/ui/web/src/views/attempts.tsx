@@ -112,6 +112,11 @@ export function Ranks({ job, cluster, isOwn }: { job: Job; cluster?: Cluster; is
   const unobserved = job.curves.unobserved_reason;
   return (
     <Card title="Ranks" tools={more}>
+      {job.curves.disabled_hooks.map((hook) => (
+        <p class="dim" key={hook}>
+          A Python hook is off: {hook}
+        </p>
+      ))}
       {unobserved && (
         <p class="dim">
           Berth cannot find stragglers in this job: <Said text={unobserved} />

@@ -63,6 +63,7 @@ impl RankTable {
                 samples: Vec::new(),
                 gpu_uuid: report.gpu_uuid.clone(),
                 failure: report.failure.clone(),
+                disabled_hooks: Vec::new(),
                 ..*report
             });
         }

@@ -71,6 +71,10 @@ impl Leader<'_> {
         monitor.ranks.iter().map(view).collect()
     }
 
+    pub(crate) fn disabled_hooks(&self, job: &Job) -> Vec<String> {
+        self.agents.step_rates.disabled_hooks.of(job)
+    }
+
     /// Why no straggler can be found in a running job that may have one; otherwise empty.
     pub(crate) fn unobserved_reason(&self, job: &Job) -> String {
         let is_running = job
@@ -107,7 +111,7 @@ impl Leader<'_> {
         } else if hooks.next().is_some() {
             "it has not made a training step yet"
         } else if processes.next().is_some() {
-            "it reports steps but not their times; use `task.spending`, or PyTorch with the hooks of Berth 0.6.0 or later"
+            "it reports steps but not their times; use `task.spending`, or PyTorch with Berth's hooks"
         } else if job
             .spec
             .env
