@@ -21,6 +21,8 @@ dist: Any = importlib.import_module("torch.distributed")
 MEET = datetime.timedelta(minutes=11)
 #: Older versions of NCCL can deadlock when they are aborted.
 ABORTS_SINCE = (2, 26)
+#: Of PyTorch's first backend for NCCL, and of the one that replaces it from 2.15 on.
+GROUP_CALLS = (("_group_start", "_group_end"), ("_start_coalescing", "_end_coalescing"))
 #: How long a call of NCCL that does not block may stay unfinished. PyTorch would wait for 30 minutes.
 NCCL_SECONDS = 300
 #: Gloo raises plain `RuntimeError`s.
@@ -37,6 +39,17 @@ def is_of_peer(error: BaseException) -> bool:
     return is_known or (isinstance(error, RuntimeError) and bool(OF_PEER.search(str(error))))
 
 
+def _group_calls(backend: Any) -> tuple[str, ...]:
+    """The methods that begin and end a group call of NCCL; empty if the backend has none."""
+    return next((names for names in GROUP_CALLS if all(hasattr(backend, name) for name in (*names, "abort"))), ())
+
+
+def _obstacle_to_aborts() -> str:
+    if tuple(torch.cuda.nccl.version()[:2]) < ABORTS_SINCE:
+        return "NCCL is older than 2.26"
+    return "" if _group_calls(dist.ProcessGroupNCCL) else f"PyTorch {torch.__version__} has no known way to abort NCCL"
+
+
 class Group:
     """Each process keeps a store, since any may become rank 0. `survives` if the training could go on after the loss of a member."""
 
@@ -44,9 +57,13 @@ class Group:
         self._device = device
         self._backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
         #: False if a loss has to end the processes. NCCL's own error handling then stays on.
-        self.survives = survives and (device.type != "cuda" or tuple(torch.cuda.nccl.version()[:2]) >= ABORTS_SINCE)
-        if survives and not self.survives and os.environ.get("RANK", "0") == "0":
-            print("berth: with NCCL before 2.26, the loss of a worker restarts the job from its checkpoint", file=sys.stderr)
+        obstacle = _obstacle_to_aborts() if survives and device.type == "cuda" else ""
+        self.survives = survives and not obstacle
+        if obstacle and os.environ.get("RANK", "0") == "0":
+            print(f"berth: {obstacle}, so the loss of a worker restarts the job from its checkpoint", file=sys.stderr)
+        # The backend of PyTorch 2.15 would otherwise choose its GPU by `LOCAL_RANK`, whatever the model's is.
+        is_bound = device.type == "cuda" and device.index is not None and hasattr(dist, "ProcessGroupNCCL2")
+        self._options = {"device_id": device} if is_bound else {}
         if device.type == "cuda" and self.survives:
             os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(NCCL_SECONDS))
             # NCCL can be aborted only if its calls do not block, and if the watchdog does not end the process first.
@@ -69,11 +86,11 @@ class Group:
         if generation is not None:
             store = dist.TCPStore(generation.address, generation.port, timeout=MEET)
             store = dist.PrefixStore(f"generation-{generation.number}", store)
-            dist.init_process_group(self._backend, store=store, rank=generation.rank, world_size=generation.world_size)
+            dist.init_process_group(self._backend, store=store, rank=generation.rank, world_size=generation.world_size, **self._options)
         elif int(os.environ.get("WORLD_SIZE", "1")) > 1:
-            dist.init_process_group(self._backend)
+            dist.init_process_group(self._backend, **self._options)
         else:
-            dist.init_process_group(self._backend, store=dist.HashStore(), rank=0, world_size=1)
+            dist.init_process_group(self._backend, store=dist.HashStore(), rank=0, world_size=1, **self._options)
         # Some versions connect only when they have to.
         dist.all_reduce(torch.zeros(1))
         new = [_peer(number) for name, number in _connections().items() if name not in before]
@@ -104,12 +121,14 @@ class Group:
             with contextlib.suppress(RuntimeError):  # a group for CPUs only
                 backends.append(group._get_backend(self._device))
         default = dist.group.WORLD._get_backend(self._device)
-        default._group_start()
-        try:
+        start, end = (getattr(default, name) for name in _group_calls(default))
+        with contextlib.ExitStack() as stack:
+            # This fails if the script is stuck inside such a group itself.
+            with contextlib.suppress(RuntimeError):
+                start()
+                stack.callback(end)
             for backend in reversed(backends):
                 backend.abort()
-        finally:
-            default._group_end()
 
     def check(self) -> None:
         """Raises unless all exchanges so far were real ones. Those of NCCL end without an error when they are aborted."""
