@@ -22,14 +22,21 @@ FAULTS = {
     "crash": ("acceptance test", 'failed in the phase "first_works"'),
     "hot wait": ("power of a waiting GPU", "100 % at 600 W"),
     "leak": ("GPU memory after the job", "still in use"),
+    "poisoned": ("after a bad index", "the next job cannot compute"),
 }
-NODES = {f"n{number}": fault for number, fault in enumerate(["", *FAULTS], 1)}
+#: Checks that the same fault fails, or keeps from running.
+ALSO = {
+    "timing": ["step times under FSDP"],
+    "leak": ["acceptance test", "after running out of memory", "after a bad index", "after a leftover process"],
+    "poisoned": ["acceptance test", "after a leftover process"],
+}
+NODES = {f"n{number}": fault for number, fault in enumerate(["", "one gpu", *FAULTS], 1)}
 
 
 def scenario(node, fault):
     ranks = [json.loads(file.read_text()) for file in node.glob("rank-?")]
     text = ""
-    for gpu in (0, 1):
+    for gpu in range(1 if fault == "one gpu" else 2):
         own = [rank for rank in ranks if rank["gpu"] == gpu]
         live = [rank for rank in own if Path(f"/proc/{rank['pid']}").exists()]
         doing = {rank["activity"] for rank in live}
@@ -87,26 +94,27 @@ class Acceptance(unittest.TestCase):
         self.assertTrue(run.stdout, run)
         return [(one["check"], one["verdict"], one["finding"]) for one in json.loads(run.stdout)["findings"]]
 
-    def test_a_healthy_node_passes(self):
-        run = self.runs["n1"]
-        self.assertEqual([verdict for _, verdict, _ in self.findings(run)], 8 * ["ok"], run)
-        self.assertEqual(run.returncode, 0)
+    def test_a_healthy_node_passes_with_two_gpus_and_with_one(self):
+        for run in (self.runs["n1"], self.runs["n2"]):
+            self.assertEqual([verdict for _, verdict, _ in self.findings(run)], 13 * ["ok"], run)
+            self.assertEqual(run.returncode, 0)
 
     def test_each_fault_is_named_and_again_when_its_report_is_replayed(self):
-        for name, fault in list(NODES.items())[1:]:
+        for name, fault in list(NODES.items())[2:]:
             check, text = FAULTS[fault]
             for run in (self.runs[name], self.ada.tries(f"berth doctor --replay {name}.json -o json")):
                 with self.subTest(fault):
                     found = [finding for finding in self.findings(run) if finding[1] != "ok"]
                     self.assertTrue(any(one[:2] == (check, "fault") and text in one[2] for one in found), run)
                     # Several checks need to see the load on the right GPU.
-                    self.assertTrue(fault in ("first gpu", "no utilisation") or {one[0] for one in found} == {check}, found)
+                    others = {one[0] for one in found} - {check, *ALSO.get(fault, ())}
+                    self.assertTrue(fault in ("first gpu", "no utilisation") or not others, found)
                     self.assertEqual(run.returncode, 1)
 
     def test_reports_have_the_hardware_and_no_names(self):
-        for name in NODES:
+        for name, fault in NODES.items():
             text = (self.ada.dir / f"{name}.json").read_text()
-            self.assertEqual(len(json.loads(text)["gpus"]), 2, text)
+            self.assertEqual(len(json.loads(text)["gpus"]), 1 if fault == "one gpu" else 2, text)
             for private in ("fa4e", "ada", "/srv", f'"{name}"', "illegal memory"):
                 self.assertNotIn(private, text)
 

@@ -3,6 +3,7 @@
 //! This module runs the jobs and gathers [`Observations`], which have no names. [`verdicts`] judges them, also when a
 //! report is replayed.
 
+mod mistakes;
 mod verdicts;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use super::fabric::free_gpus;
 use super::jobs::{TestJobRunner, has_real_gpus};
 use crate::console::note;
 use crate::failure::CliError;
+use mistakes::{GpuState, Mistake};
 
 const JOB_CHECK: &str = "acceptance test";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,6 +39,7 @@ enum Phase {
     Start,
     /// Rank 0 multiplies matrices, while rank 1 only holds a CUDA context.
     FirstWorks,
+    /// The reverse. Where the ranks share a GPU, neither works.
     SecondWorks,
     Timing,
     /// Rank 0 waits in an all-reduce for rank 1.
@@ -70,6 +73,8 @@ struct RankObservations {
     /// The last reading of that GPU in each phase.
     readings: BTreeMap<Phase, Reading>,
     times: Option<StepTimes>,
+    /// The same under FSDP2, if PyTorch has it.
+    sharded_times: Option<StepTimes>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -83,12 +88,20 @@ struct Observations {
     shares_host_memory: bool,
     /// What a job with one GPU finds.
     devices: Option<GpuProbeCounts>,
+    /// What a job without GPUs finds.
+    devices_without_gpus: Option<GpuProbeCounts>,
+    /// Both ranks use the node's only free GPU.
+    #[serde(default)]
+    shares_gpu: bool,
+    /// How the job after each mistake found the GPU.
+    #[serde(default)]
+    after_mistakes: Vec<(Mistake, GpuState)>,
     /// The phase in which the job failed, if it did.
     failed_in: Option<Phase>,
     ranks: Vec<RankObservations>,
 }
 
-/// A line that `acceptance.py` prints.
+/// A line that `load.py` prints.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct JobLine {
@@ -99,6 +112,7 @@ struct JobLine {
     cuda: Option<String>,
     uuids: Vec<Option<String>>,
     timing: Vec<StepTimes>,
+    sharded_timing: Vec<StepTimes>,
 }
 
 impl From<&GpuDigest> for Reading {
@@ -116,6 +130,7 @@ impl Observations {
     fn record(&mut self, node: &NodeView, gpus: &[u16], lines: &[JobLine], digests: &[GpuDigest]) {
         self.torch = lines.iter().find_map(|line| line.torch.clone());
         self.cuda = lines.iter().find_map(|line| line.cuda.clone());
+        let gpus = gpus.repeat(if self.shares_gpu { 2 } else { 1 });
         for (rank, gpu) in gpus.iter().enumerate() {
             let own = || digests.iter().filter(|digest| digest.gpu == *gpu);
             let during = lines.iter().filter_map(|line| {
@@ -142,6 +157,9 @@ impl Observations {
                     .map(|(at, digest)| (at, digest.into()))
                     .collect(),
                 times: lines.iter().find_map(|line| line.timing.get(rank).copied()),
+                sharded_times: lines
+                    .iter()
+                    .find_map(|line| line.sharded_timing.get(rank).copied()),
             });
         }
     }
@@ -181,9 +199,18 @@ impl TestJobRunner<'_> {
         let hardware = self.hardware_report(node).await;
         let mut report = hardware.map_err(|e| failures.push(e)).unwrap_or(json!({}));
         observations.shares_host_memory = report["gpus"][0]["identity"]["shares_memory"] == true;
-        let devices = self.visible_gpus(node).await;
+        let is_exclusive = report["gpus"][0]["reading"]["is_exclusive"] == true;
+        observations.shares_gpu = free_gpus(node) == 1 && !is_exclusive;
+        let devices = self.visible_gpus(node, 1).await;
         observations.devices = devices.map_err(|e| failures.push(e)).ok();
-        failures.extend(self.observe_job(node, &mut observations).await.err());
+        let devices = self.visible_gpus(node, 0).await;
+        observations.devices_without_gpus = devices.map_err(|e| failures.push(e)).ok();
+        let mut result = self.observe_job(node, &mut observations).await;
+        if result.is_ok() {
+            let states = &mut observations.after_mistakes;
+            result = self.observe_mistakes(node, states).await;
+        }
+        failures.extend(result.err());
 
         let mut findings = verdicts::judge(&observations);
         report[REPORT_KEY] = json!(observations);
@@ -210,12 +237,12 @@ impl TestJobRunner<'_> {
 
     async fn observe_job(&self, node: &NodeView, seen: &mut Observations) -> Result<(), Diagnosis> {
         let keys = self.with_image(json!({
-            "command": ["python3", "-c", include_str!("acceptance.py")],
+            "command": ["python3", "-c", include_str!("acceptance/load.py")],
             "nodes": [node.spec.name],
             "workers": free_gpus(node).min(2),
             "gpus": 1,
             "time_limit": "3m",
-            "env": { "BERTH_PROGRESS": "auto" },
+            "env": { "BERTH_PROGRESS": "auto", "SHARES_GPU": if seen.shares_gpu { "1" } else { "" } },
         }));
         self.fetch_image(&[node]).await;
         let mut digests = self.readings(node).await;
@@ -253,9 +280,13 @@ impl TestJobRunner<'_> {
     }
 
     /// A call that fails only leaves a gap.
-    async fn readings(&self, node: &NodeView) -> Vec<GpuDigest> {
+    async fn current(&self, node: &NodeView) -> Option<NodeView> {
         let nodes = self.client.nodes().await.unwrap_or_default();
-        let node = nodes.into_iter().find(|other| other.id == node.id);
+        nodes.into_iter().find(|other| other.id == node.id)
+    }
+
+    async fn readings(&self, node: &NodeView) -> Vec<GpuDigest> {
+        let node = self.current(node).await;
         node.map_or_default(|node| node.telemetry)
     }
 

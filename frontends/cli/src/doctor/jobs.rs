@@ -58,7 +58,7 @@ impl TestJobRunner<'_> {
         let runs_jobs = findings.iter().all(|finding| finding.check != JOB_CHECK);
         if runs_jobs && has_real_gpus(node) {
             let judge = |visible| judge_gpu_isolation(&visible, isolates_gpus(node));
-            let visible = self.visible_gpus(node).await;
+            let visible = self.visible_gpus(node, 1).await;
             findings.push(visible.map_or_else(|finding| finding, judge));
         }
         findings
@@ -208,9 +208,13 @@ impl TestJobRunner<'_> {
         findings
     }
 
-    /// What a job with one GPU finds on the node.
-    pub(super) async fn visible_gpus(&self, node: &NodeView) -> Result<GpuProbeCounts, Diagnosis> {
-        let keys = json!({ "command": ["berth-agent", "doctor", "--gpus"], "nodes": [node.spec.name], "gpus": 1 });
+    /// What a job with so many GPUs finds on the node.
+    pub(super) async fn visible_gpus(
+        &self,
+        node: &NodeView,
+        gpus: u32,
+    ) -> Result<GpuProbeCounts, Diagnosis> {
+        let keys = json!({ "command": ["berth-agent", "doctor", "--gpus"], "nodes": [node.spec.name], "gpus": gpus });
         let fix = "`berth node NAME` shows how its GPUs are doing";
         let job = self.run_job(GPU_CHECK, keys, fix).await?;
         Ok(serde_json::from_slice(&self.output(job.id).await).unwrap_or_default())

@@ -4,7 +4,7 @@ use berth_api::diagnosis::Diagnosis;
 use berth_api::diagnosis::DiagnosisStatus::{Failed, Untested};
 use berth_types::health::is_spinning;
 
-use super::{JOB_CHECK, Observations, Phase, RankObservations, Reading};
+use super::{JOB_CHECK, Mistake, Observations, Phase, RankObservations, Reading, StepTimes};
 use crate::doctor::jobs::judge_gpu_isolation;
 
 const REPORT_IT: &str = "attach the report to a bug report";
@@ -32,14 +32,29 @@ const NO_READING: Outcome = Unknown("the driver does not report this");
 
 type Check = fn(&Observations) -> Outcome;
 
-const CHECKS: [(&str, Check); 7] = [
+const CHECKS: [(&str, Check); 12] = [
+    ("a job without GPUs", no_devices),
     ("CUDA's device", own_gpus),
     ("utilisation under load", utilisation),
     ("GPU memory under load", memory),
     ("idleness", idleness),
-    ("step times on CUDA", step_times),
+    ("step times on CUDA", |seen| {
+        step_times(seen, |rank| rank.times)
+    }),
+    ("step times under FSDP", |seen| {
+        step_times(seen, |rank| rank.sharded_times)
+    }),
     ("power of a waiting GPU", waiting_power),
     ("GPU memory after the job", released_memory),
+    ("after running out of memory", |seen| {
+        next_job(seen, Mistake::OutOfMemory)
+    }),
+    ("after a bad index", |seen| {
+        next_job(seen, Mistake::BadIndex)
+    }),
+    ("after a leftover process", |seen| {
+        next_job(seen, Mistake::Leftover)
+    }),
 ];
 
 pub(super) fn judge(seen: &Observations) -> Vec<Diagnosis> {
@@ -69,21 +84,22 @@ pub(super) fn judge(seen: &Observations) -> Vec<Diagnosis> {
     findings
 }
 
-/// One value of each rank, from the phase that `phase_of` gives for it.
+/// One value of each GPU, from the phase that `phase_of` gives for its rank.
 fn values(
-    ranks: &[RankObservations],
+    seen: &Observations,
     phase_of: impl Fn(usize) -> Phase,
     field: fn(&Reading) -> Option<u64>,
 ) -> Option<Vec<u64>> {
-    let ranks = ranks.iter().take(WORKING.len()).enumerate();
+    let gpus = if seen.shares_gpu { 1 } else { WORKING.len() };
+    let ranks = seen.ranks.iter().take(gpus).enumerate();
     let value = |(rank, seen): (_, &RankObservations)| field(seen.readings.get(&phase_of(rank))?);
     ranks.map(value).collect()
 }
 
 /// How much more GPU memory than before the job is in use, for each rank.
-fn added_memory(ranks: &[RankObservations], phase_of: impl Fn(usize) -> Phase) -> Option<Vec<u64>> {
-    let before = values(ranks, |_| Phase::Before, |gpu| gpu.mem_used_bytes)?;
-    let then = values(ranks, phase_of, |gpu| gpu.mem_used_bytes)?;
+fn added_memory(seen: &Observations, phase_of: impl Fn(usize) -> Phase) -> Option<Vec<u64>> {
+    let before = values(seen, |_| Phase::Before, |gpu| gpu.mem_used_bytes)?;
+    let then = values(seen, phase_of, |gpu| gpu.mem_used_bytes)?;
     let pairs = then.into_iter().zip(before);
     Some(pairs.map(|(a, b)| a.saturating_sub(b)).collect())
 }
@@ -103,8 +119,8 @@ fn own_gpus(Observations { ranks, .. }: &Observations) -> Outcome {
     }
 }
 
-fn utilisation(Observations { ranks, .. }: &Observations) -> Outcome {
-    let working = values(ranks, |rank| WORKING[rank], |gpu| gpu.util_pct);
+fn utilisation(seen: &Observations) -> Outcome {
+    let working = values(seen, |rank| WORKING[rank], |gpu| gpu.util_pct);
     match working.and_then(|percents| percents.into_iter().min()) {
         None => NO_READING,
         Some(percent @ MIN_WORKING_PCT..) => Passed(format!("a working GPU shows {percent} %")),
@@ -114,8 +130,8 @@ fn utilisation(Observations { ranks, .. }: &Observations) -> Outcome {
     }
 }
 
-fn memory(Observations { ranks, .. }: &Observations) -> Outcome {
-    let added = added_memory(ranks, |rank| WORKING[rank]);
+fn memory(seen: &Observations) -> Outcome {
+    let added = added_memory(seen, |rank| WORKING[rank]);
     let Some(bytes) = added.and_then(|bytes| bytes.into_iter().min()) else {
         return NO_READING;
     };
@@ -126,12 +142,12 @@ fn memory(Observations { ranks, .. }: &Observations) -> Outcome {
     }
 }
 
-fn idleness(Observations { ranks, .. }: &Observations) -> Outcome {
-    let before = values(ranks, |_| Phase::Before, |gpu| gpu.util_pct);
+fn idleness(seen: &Observations) -> Outcome {
+    let before = values(seen, |_| Phase::Before, |gpu| gpu.util_pct);
     if before.is_some_and(|percents| percents.iter().any(|percent| *percent > 0)) {
         return Unknown("the GPU was busy before the job, as one that drives a display is");
     }
-    let idle = values(ranks, |rank| WORKING[1 - rank], |gpu| gpu.util_pct);
+    let idle = values(seen, |rank| WORKING[1 - rank], |gpu| gpu.util_pct);
     match idle.and_then(|percents| percents.into_iter().max()) {
         None => NO_READING,
         Some(0) => Passed("a GPU that is held without work shows 0 %".into()),
@@ -148,7 +164,7 @@ fn released_memory(seen: &Observations) -> Outcome {
     if seen.shares_host_memory {
         return Unknown("it also holds the host's pages, so Berth looks only at processes");
     }
-    let added = added_memory(&seen.ranks, |_| Phase::After);
+    let added = added_memory(seen, |_| Phase::After);
     match added.and_then(|bytes| bytes.into_iter().max()) {
         None => NO_READING,
         Some(..=MAX_LEFT_BYTES) => Passed("it is free again".into()),
@@ -159,8 +175,39 @@ fn released_memory(seen: &Observations) -> Outcome {
     }
 }
 
-fn step_times(Observations { ranks, .. }: &Observations) -> Outcome {
-    let Some(times) = Option::<Vec<_>>::from_iter(ranks.iter().map(|rank| rank.times)) else {
+fn no_devices(seen: &Observations) -> Outcome {
+    match seen.devices_without_gpus.as_ref().map(|found| found.open) {
+        None => Unknown("its job did not run"),
+        Some(0) => Passed("it can open no GPU".into()),
+        Some(_) if !seen.is_isolated => Unknown("the node does not isolate devices"),
+        Some(open) => Fault(format!("it can open {open} of the node's GPUs")),
+    }
+}
+
+fn next_job(seen: &Observations, mistake: Mistake) -> Outcome {
+    let mut states = seen.after_mistakes.iter();
+    let (Some((_, first)), Some((_, after))) =
+        (states.next(), states.find(|(made, _)| *made == mistake))
+    else {
+        return Unknown("its jobs did not run");
+    };
+    let lost_bytes = first.free_bytes.saturating_sub(after.free_bytes);
+    if after.unhealthy_gpus > first.unhealthy_gpus {
+        Fault("Berth blames the GPU for a job's mistake".into())
+    } else if !after.computes {
+        Fault("the next job cannot compute on the GPU".into())
+    } else if lost_bytes > MAX_LEFT_BYTES && !seen.shares_host_memory {
+        Fault(format!(
+            "the next job finds {} MiB less free",
+            lost_bytes >> 20
+        ))
+    } else {
+        Passed("the GPU serves the next job".into())
+    }
+}
+
+fn step_times(seen: &Observations, of: fn(&RankObservations) -> Option<StepTimes>) -> Outcome {
+    let Some(times) = Option::<Vec<_>>::from_iter(seen.ranks.iter().map(of)) else {
         return Unknown("the job did not report them");
     };
     let slowest_ms = times.iter().map(|rank| rank.kernel_ms).fold(0.0, f64::max);
@@ -186,7 +233,7 @@ fn step_times(Observations { ranks, .. }: &Observations) -> Outcome {
 
 fn waiting_power(Observations { ranks, .. }: &Observations) -> Outcome {
     let [first, _, ..] = &ranks[..] else {
-        return Unknown("it takes two free GPUs");
+        return Unknown("it takes two free GPUs, or one that two processes may use");
     };
     let read = |phase| {
         let reading = first.readings.get(&phase)?;

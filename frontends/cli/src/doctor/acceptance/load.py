@@ -1,21 +1,29 @@
-"""The acceptance test's job, with one or two ranks on one node. Rank 0 prints a line of JSON for each phase."""
+"""The acceptance test's job, with one or two ranks on one node. With SHARES_GPU it starts the second itself.
+
+Rank 0 prints a line of JSON for each phase.
+"""
+
+from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
 from statistics import median
 
 NO_TORCH = 77
 #: Long enough for the driver's averages to settle, and for the masters to get two readings.
 PHASE_SECONDS = 15
 HELD_BYTES = 2 << 30
-#: About 30 ms. Rank 1 takes three times as long, for too few steps to count as a straggler.
+#: About 30 ms. Rank 1 takes three times as long.
 KERNEL_CYCLES, STEPS = 50_000_000, 20
 
 try:
     import torch
     import torch.distributed as dist
+    from torch.distributed import fsdp
 except ImportError:
     sys.exit(NO_TORCH)
 
@@ -53,39 +61,56 @@ def work_until(end: float) -> None:
     del held
 
 
-class Model(torch.nn.Linear):
-    def forward(self, batch: torch.Tensor) -> torch.Tensor:
+class Kernels(torch.autograd.Function):
+    """They run in the backward pass, so that the other rank waits for them where it waits for the gradients."""
+
+    @staticmethod
+    def forward(_context: object, values: torch.Tensor) -> torch.Tensor:
+        return values.clone()
+
+    @staticmethod
+    def backward(_context: object, gradient: torch.Tensor) -> torch.Tensor:
         torch.cuda._sleep(KERNEL_CYCLES * (1 + 2 * dist.get_rank()))
-        return super().forward(batch)
+        return gradient
 
 
-def time_steps() -> dict:
+class Layer(torch.nn.Linear):
+    def forward(self, batch: torch.Tensor) -> torch.Tensor:
+        return Kernels.apply(super().forward(batch))
+
+
+def shard(model: torch.nn.Module) -> torch.nn.Module:
+    return fsdp.fully_shard(model, mesh=dist.init_device_mesh("cuda", (dist.get_world_size(),)))
+
+
+def time_steps(wrap: Callable[[torch.nn.Module], torch.nn.Module]) -> dict:
     """Trains as an unchanged script would, and returns what Berth's hooks have measured beside the truth."""
     steps = []
 
     class Samples(deque):
+        """The masters get none, or they would hold the slow rank against the node."""
+
         def append(self, step: tuple) -> None:
             steps.append(step[1])
-            super().append(step)
 
-    timer = getattr(sys.modules.get("berth.torch_hooks"), "_timer", None)
+    timer = getattr(sys.modules.get("berth_hooks.pytorch.observer"), "timer", None)
     if timer is not None:
         timer.samples = Samples()
-    model, batch = Model(8, 8, device="cuda"), torch.ones(8, device="cuda")
     kernels = []
     for _ in range(5):
         began = time.perf_counter()
-        model(batch)
+        Kernels.backward(None, None)
         torch.cuda.synchronize()
         kernels.append(time.perf_counter() - began)
-    wrapped = torch.nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.SGD(wrapped.parameters(), lr=0.0)
+    model, batch = wrap(Layer(8, 8, device="cuda")), torch.ones(8, device="cuda")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     for step in range(STEPS):
-        wrapped(batch).sum().backward()
+        model(batch).sum().backward()
         optimizer.step()
         # The hooks read a step's events once the GPU has passed them.
         if step == STEPS - 2:
             torch.cuda.synchronize()
+    torch.cuda.synchronize()
     result = {"kernel_ms": 1000 * median(kernels)}
     if steps:
         result["compute_ms"] = 1000 * median(model + script for model, script, _, _ in steps)
@@ -96,6 +121,11 @@ def time_steps() -> dict:
 if torch.version.cuda is None:
     sys.exit(NO_TORCH)
 print(json.dumps({"phase": "start"}), flush=True)
+second = None
+if os.environ.get("SHARES_GPU"):
+    # NCCL refuses two ranks on one GPU, unless it takes them for separate hosts.
+    second = os.fork()
+    os.environ.update(RANK=str(int(second == 0)), WORLD_SIZE="2", NCCL_HOSTID=str(os.getpid()), NCCL_SOCKET_IFNAME="lo", NCCL_NET="Socket")
 dist.init_process_group("nccl")
 on_cpus = dist.new_group(backend="gloo")
 rank, ranks = dist.get_rank(), dist.get_world_size()
@@ -104,9 +134,11 @@ uuid = getattr(torch.cuda.get_device_properties(torch.cuda.current_device()), "u
 tell(torch=torch.__version__, cuda=torch.version.cuda, uuids=of_all_ranks(uuid and str(uuid)))
 
 for worker, name in enumerate(["first_works", "second_works"]):
-    (work_until if rank == worker else sleep_until)(begin(name))
+    (work_until if rank == worker and second != 0 else sleep_until)(begin(name))
 tell(phase="timing")
-tell(timing=of_all_ranks(time_steps()))
+tell(timing=of_all_ranks(time_steps(torch.nn.parallel.DistributedDataParallel)))
+if hasattr(fsdp, "fully_shard"):
+    tell(sharded_timing=of_all_ranks(time_steps(shard)))
 if ranks > 1:
     end = begin("first_waits")
     if rank == 1:
@@ -114,3 +146,5 @@ if ranks > 1:
     dist.all_reduce(one)
     torch.cuda.synchronize()
 dist.destroy_process_group()
+if second:
+    sys.exit(os.waitpid(second, 0)[1] != 0)
