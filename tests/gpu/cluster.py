@@ -1,0 +1,1 @@
+../stragglers/cluster.py
