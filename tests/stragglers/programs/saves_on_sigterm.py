@@ -20,7 +20,8 @@ if __name__ == "__main__":
     logger.stdout.readline()
     net, left = Net(), 10
     optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
-    for batch in torch.utils.data.DataLoader(Sequences(), BATCH, num_workers=2):
+    # It mostly waits for its loader, and so looks like a launcher.
+    for batch in torch.utils.data.DataLoader(Sequences(batch_seconds=0.5), BATCH, num_workers=2):
         net(batch["inputs"]).square().mean().backward()
         optimizer.step()
         left -= bool(asked)
